@@ -1,7 +1,7 @@
-"""What pip makes of the project, in an environment of its own and away from the checkout: the main job, beside a
-program that has modules named storage, cluster and cli itself.
+"""Build the package, install it with pip into a fresh virtual environment, and use it outside the checkout.
 
-The wheel meets the newest packages that it allows, the source archive the oldest.
+The package must work next to a user's program that has its own modules named storage, cluster and cli. The wheel is
+tested with the newest allowed dependencies, and the source archive with the oldest.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.ports import PortBlock
 from tests.support.repository import ROOT
 
-OURS = ("storage", "cluster", "cli")
-"""Names that a user's program has, too."""
+SUBPACKAGES = ("storage", "cluster", "cli")
+"""The project's top-level directories besides kvstore/. The user's program has modules with the same names."""
 PROGRAM = """
 import http.server
 import threading
@@ -34,7 +34,7 @@ import threading
 import cli, cluster, storage
 import kvstore.cli.main, kvstore.cluster.node, kvstore.storage
 
-assert (storage.WHOSE, cluster.WHOSE, cli.WHOSE) == ("the program's",) * 3
+assert (storage.OWNER, cluster.OWNER, cli.OWNER) == ("the program's",) * 3
 
 with kvstore.open("app.db") as db:
     db.put("greeting", "hello")
@@ -43,7 +43,7 @@ with kvstore.open("app.db") as db:
     assert (db.get("greeting").text, db.get("report").text) == ("hello", "by the holder")
 
 
-class Stranger(http.server.BaseHTTPRequestHandler):  # at a node's address, with answers of its own
+class NotANode(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         self.rfile.read(int(self.headers["Content-Length"]))
         self.send_response(200)
@@ -52,7 +52,7 @@ class Stranger(http.server.BaseHTTPRequestHandler):  # at a node's address, with
         self.wfile.write(b'{"token": 1}')
 
 
-with http.server.HTTPServer(("127.0.0.1", 0), Stranger) as server:
+with http.server.HTTPServer(("127.0.0.1", 0), NotANode) as server:
     threading.Thread(target=server.serve_forever, daemon=True).start()
     with kvstore.connect(f"http://127.0.0.1:{server.server_port}") as client:
         try:
@@ -60,27 +60,27 @@ with http.server.HTTPServer(("127.0.0.1", 0), Stranger) as server:
         except kvstore.OutcomeUnknown:
             pass
         else:
-            raise AssertionError("a stranger has granted a lock")
+            raise AssertionError("the client accepted a lock from a server that is not a node")
     server.shutdown()
 """
 
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of the source as a zip or Git on Windows leaves it: each symbolic link is a small text file.
+    """Return a copy of the source in which each symbolic link is a text file, as in a zip or in Git on Windows.
 
-    The copy also has a new subpackage in each top-level folder, which pyproject.toml does not mention.
+    The copy also has a new subpackage in each top-level directory, which pyproject.toml does not mention.
     """
     copy = tmp_path_factory.mktemp("source")
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=False).stdout
-    for name in filter(None, tracked.split("\0")):  # building writes into the folder that it builds from
+    for name in filter(None, tracked.split("\0")):  # a build writes into its source directory
         if not name.startswith(("tests/", "docs/")) and (ROOT / name).exists():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             if (ROOT / name).is_symlink():
                 (copy / name).write_text(str((ROOT / name).readlink()))
             else:
                 shutil.copy2(ROOT / name, copy / name)
-    for name in ("kvstore", *OURS):
+    for name in ("kvstore", *SUBPACKAGES):
         (copy / name / "added_later").mkdir()
         (copy / name / "added_later" / "__init__.py").touch()
     return copy
@@ -88,15 +88,15 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def archives(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder with the source archive, and the wheel that was made of it."""
-    folder = tmp_path_factory.mktemp("archives")
-    run(sys.executable, "-m", "build", "--outdir", folder, source)
-    return folder
+    """Return a directory with the source archive and the wheel that was built from it."""
+    directory = tmp_path_factory.mktemp("archives")
+    run(sys.executable, "-m", "build", "--outdir", directory, source)
+    return directory
 
 
 def run(*command: object, cwd: Path | None = None, **environment: str) -> str:
-    """What the command prints; fails with all that it said."""
-    done = subprocess.run(
+    """Run the command and return its stdout. If the command fails, fail the test with its output."""
+    result = subprocess.run(
         list(map(str, command)),
         cwd=cwd,
         env=clean_environment(certificates=True, **environment),
@@ -104,60 +104,60 @@ def run(*command: object, cwd: Path | None = None, **environment: str) -> str:
         text=True,
         check=False,
     )
-    assert done.returncode == 0, f"{command}: {done.returncode}\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
-    return done.stdout
+    assert result.returncode == 0, f"{command}: {result.returncode}\n{result.stdout[-2000:]}\n{result.stderr[-4000:]}"
+    return result.stdout
 
 
-def oldest() -> list[str]:
-    """The lowest versions that the package says it runs with."""
-    needed: list[str] = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    return [one.replace(">=", "==") for one in needed]
+def oldest_requirements() -> list[str]:
+    """Return requirements that pin each dependency to the lowest version that the package allows."""
+    requirements: list[str] = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    return [requirement.replace(">=", "==") for requirement in requirements]
 
 
 @pytest.fixture(params=["whl", "tar.gz"])
 def installed(request: pytest.FixtureRequest, archives: Path, tmp_path: Path) -> Path:
-    """The folder with the programs of a fresh environment that holds kvstore, and nothing else that we know."""
+    """Return the bin directory of a fresh virtual environment that has only kvstore and its dependencies."""
     venv.create(tmp_path / "environment", with_pip=False)
-    programs = tmp_path / "environment" / "bin"
+    bin_directory = tmp_path / "environment" / "bin"
     (archive,) = archives.glob(f"*.{request.param}")
-    versions = oldest() if request.param == "tar.gz" else []
+    versions = oldest_requirements() if request.param == "tar.gz" else []
     run(
         sys.executable,
         "-m",
         "pip",
         "--python",
-        programs / "python",
+        bin_directory / "python",
         "install",
         "-q",
         "--no-compile",
         archive,
         *versions,
     )
-    return programs
+    return bin_directory
 
 
 @pytest.fixture
-def user_folder(tmp_path: Path) -> Path:
-    """A folder with a program that has modules of our folders' names."""
-    folder = tmp_path / "app"
-    folder.mkdir()
-    for name in OURS:
-        (folder / f"{name}.py").write_text('WHOSE = "the program\'s"\n')
-    (folder / "app.py").write_text(PROGRAM)
-    return folder
+def user_directory(tmp_path: Path) -> Path:
+    """Return a directory with a user's program, whose modules are named like the project's top-level directories."""
+    directory = tmp_path / "app"
+    directory.mkdir()
+    for name in SUBPACKAGES:
+        (directory / f"{name}.py").write_text('OWNER = "the program\'s"\n')
+    (directory / "app.py").write_text(PROGRAM)
+    return directory
 
 
 @pytest.fixture
-def endpoints(installed: Path, user_folder: Path) -> Iterator[str]:
-    """Where `kvstore dev` of that environment listens, by comma."""
+def endpoints(installed: Path, user_directory: Path) -> Iterator[str]:
+    """Run the installed `kvstore dev`, and yield its endpoints separated by commas."""
     block = PortBlock()
     command = [installed / "kvstore", "dev", "--base-port", str(block.base)]
-    with (user_folder / "dev.log").open("wb") as log:
-        dev = subprocess.Popen(command, cwd=user_folder, env=clean_environment(), stdout=log, stderr=log)
+    with (user_directory / "dev.log").open("wb") as log:
+        dev = subprocess.Popen(command, cwd=user_directory, env=clean_environment(), stdout=log, stderr=log)
     try:
-        listing = user_folder / "kvstore-data" / "cluster.json"
+        listing = user_directory / "kvstore-data" / "cluster.json"
         wait_until(lambda: listing.exists() or dev.poll() is not None, "the cluster")
-        assert dev.poll() is None, (user_folder / "dev.log").read_text()
+        assert dev.poll() is None, (user_directory / "dev.log").read_text()
         yield ",".join(node["http"] for node in json.loads(listing.read_text())["nodes"])
     finally:
         dev.send_signal(signal.SIGTERM)
@@ -166,18 +166,18 @@ def endpoints(installed: Path, user_folder: Path) -> Iterator[str]:
 
 
 @pytest.mark.timeout(600)  # packages are fetched, on a machine that other tests share
-def test_the_main_job_beside_a_program_with_modules_of_the_same_names(
-    installed: Path, user_folder: Path, endpoints: str
+def test_installed_package_works_next_to_user_modules_with_the_same_names(
+    installed: Path, user_directory: Path, endpoints: str
 ) -> None:
     packages = next(installed.parent.glob("lib/python*/site-packages"))
     assert "kvstore" in (names := {path.name for path in packages.iterdir()})
-    assert not names & {*OURS, "tests", "loadtests"}
+    assert not names & {*SUBPACKAGES, "tests", "loadtests"}
 
     def kvstore(*arguments: str) -> str:
-        return run(installed / "kvstore", *arguments, cwd=user_folder, KVSTORE_ENDPOINTS=endpoints)
+        return run(installed / "kvstore", *arguments, cwd=user_directory, KVSTORE_ENDPOINTS=endpoints)
 
-    with urllib.request.urlopen(f"{endpoints.partition(',')[0]}/openapi.json") as described:
-        assert "/v1/kv/{key}" in json.load(described)["paths"]
+    with urllib.request.urlopen(f"{endpoints.partition(',')[0]}/openapi.json") as description:
+        assert "/v1/kv/{key}" in json.load(description)["paths"]
     with urllib.request.urlopen(f"{endpoints.partition(',')[0]}/ui/") as console:
         assert b"/ui/main.js" in console.read()
     kvstore("put", "visits", "0")
@@ -185,19 +185,19 @@ def test_the_main_job_beside_a_program_with_modules_of_the_same_names(
     kvstore("lock", "run", "nightly", "--", str(installed / "kvstore"), "put", "report", "by the holder")
     assert kvstore("get", "report") == "by the holder"
 
-    run(installed / "python", "app.py", cwd=user_folder)
+    run(installed / "python", "app.py", cwd=user_directory)
     (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)
     nodes = json.dumps(endpoints.split(","))
-    (user_folder / "example.py").write_text(re.sub(r"connect\(\[.*?\]\)", f"connect({nodes})", example))
-    run(installed / "python", "example.py", cwd=user_folder)
+    (user_directory / "example.py").write_text(re.sub(r"connect\(\[.*?\]\)", f"connect({nodes})", example))
+    run(installed / "python", "example.py", cwd=user_directory)
     assert kvstore("get", "visits") == "1"
 
 
 @pytest.mark.timeout(600)
-def test_the_wheel_has_every_module_and_data_file(source: Path, archives: Path) -> None:
+def test_wheel_has_every_module_and_data_file(source: Path, archives: Path) -> None:
     expected = {
         ("" if name == "kvstore" else "kvstore/") + path.relative_to(source).as_posix()
-        for name in ("kvstore", *OURS)
+        for name in ("kvstore", *SUBPACKAGES)
         for path in (source / name).rglob("*")
         if path.is_file() and path.suffix not in ("", ".md", ".pyc")
     }
@@ -206,10 +206,10 @@ def test_the_wheel_has_every_module_and_data_file(source: Path, archives: Path) 
 
 
 @pytest.mark.timeout(600)
-def test_an_editable_install_needs_no_symbolic_links(source: Path, tmp_path: Path) -> None:
+def test_editable_install_needs_no_symbolic_links(source: Path, tmp_path: Path) -> None:
     venv.create(tmp_path / "environment", with_pip=False)
     python = tmp_path / "environment" / "bin" / "python"
     run(sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-deps", "-e", source)
-    for name in OURS:
+    for name in SUBPACKAGES:
         found = run(python, "-c", f"import kvstore.{name}.added_later as new; print(new.__file__)", cwd=tmp_path)
         assert Path(found.strip()) == source / name / "added_later" / "__init__.py"

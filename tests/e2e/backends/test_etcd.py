@@ -1,4 +1,4 @@
-"""The client on a real etcd, beyond what all stores promise: other programs, refusals, faults, TLS and users."""
+"""The client on a real etcd, beyond the store contract: other writers, limits, member failures, TLS and users."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ from tests.support.ports import PortBlock
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    """Run an etcd with three members, so that tests can kill some."""
     with EtcdCluster(tmp_path_factory.mktemp("etcd")) as cluster:
         yield cluster
 
@@ -44,21 +45,23 @@ def db(etcd: EtcdCluster) -> Iterator[Client]:
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A refusal that follows a try which was given up is an unknown outcome: a slow machine must not make one."""
+def long_attempt_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lengthen the timeout of each attempt. On a slow machine, a timeout would turn a rejection into an unknown
+    outcome.
+    """
     monkeypatch.setattr("kvstore.backends.engines.calls.ATTEMPT_TIMEOUT_S", 30)
 
 
 @pytest.mark.parametrize("texts", [["etcd://a,[::1]:9"], ["etcd://a/", "[::1]:9"], [" ETCD://A, etcd://[::1]:9\n"]])
-def test_addresses_as_people_write_them(texts: list[str]) -> None:
+def test_address_lists_are_parsed_in_all_common_spellings(texts: list[str]) -> None:
     assert resolve_engine(texts, NO_CREDENTIALS)[1].members == (("a", None), ("::1", 9))
 
 
 @pytest.mark.parametrize("text", ["etcd://", "etcd://a/b", "etcd://a,http://b", "ectd://a", "etcd://u:secret,x@a"])
-def test_what_is_no_address_is_told_without_its_password(text: str) -> None:
-    with pytest.raises(ValueError, match="etcd://") as fault:
+def test_invalid_address_error_does_not_show_the_password(text: str) -> None:
+    with pytest.raises(ValueError, match="etcd://") as error:
         kvstore.connect(text)
-    assert "secret" not in str(fault.value)
+    assert "secret" not in str(error.value)
 
 
 def test_connecting_with_tls_to_a_plain_etcd_suggests_the_etcd_scheme(etcd: EtcdCluster) -> None:
@@ -70,7 +73,8 @@ def test_connecting_with_tls_to_a_plain_etcd_suggests_the_etcd_scheme(etcd: Etcd
         client.get("key")
 
 
-def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Client) -> None:
+def test_stored_key_layout_is_stable(etcd: EtcdCluster, db: Client) -> None:
+    """Clients of all releases share this layout, so it must not change."""
     db.vote("v", "me", 1)
     with db.lock("l #", owner="me") as lock:
         db.put("k", "7", content_type="a/b", ttl=600, fence=lock, idempotency_key="put")
@@ -96,10 +100,10 @@ def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Cl
         },
         "__kvstore/vote/v": [["me", to_base64("1")], ANY],
     }
-    assert [(one.key, one.content_type) for one in db.list()] == [("k", "a/b")]
+    assert [(entry.key, entry.content_type) for entry in db.list()] == [("k", "a/b")]
 
 
-def test_what_other_programs_write_is_read_as_it_is(etcd: EtcdCluster, db: Client) -> None:
+def test_values_written_by_other_programs_are_read_unchanged(etcd: EtcdCluster, db: Client) -> None:
     db.put("k", "ours", content_type="a/b", ttl=60)
     with db.watch() as watch:
         etcd.call("kv/put", key=to_base64("j\xff"))
@@ -114,27 +118,31 @@ def test_what_other_programs_write_is_read_as_it_is(etcd: EtcdCluster, db: Clien
         assert [event.kind for event in next_events(watch, 3)] == ["put", "put", "delete"]
 
 
-def test_receipts_say_what_was_got(db: Client) -> None:
-    got = [db.put("k", "", consistency="weak"), get_existing(db, "k"), get_existing(db, "k", consistency="weak")]
+def test_receipts_report_the_consistency_level_that_was_achieved(db: Client) -> None:
+    results = [db.put("k", "", consistency="weak"), get_existing(db, "k"), get_existing(db, "k", consistency="weak")]
     strong = kvstore.Receipt("strong", 3, 2, 2)
     weak = kvstore.Receipt("weak", 3, 1, 1)
-    assert [one.receipt for one in got] == [strong, strong, weak]
+    assert [result.receipt for result in results] == [strong, strong, weak]
 
 
-@pytest.mark.usefixtures("patient")
-def test_what_etcd_can_not_do_is_refused_by_name(db: Client) -> None:
-    for feature, key, how in (("w", "k", {"w": 2}), ("ttl", "k", {"ttl": 0.5}), ("reserved-prefix", "__kvstore/k", {})):
-        with pytest.raises(kvstore.Unsupported) as refusal:
-            db.put(key, "", **how)
-        assert refusal.value.feature == feature
+@pytest.mark.usefixtures("long_attempt_timeout")
+def test_unsupported_request_error_names_the_feature_or_the_etcd_limit(db: Client) -> None:
+    for feature, key, options in (
+        ("w", "k", {"w": 2}),
+        ("ttl", "k", {"ttl": 0.5}),
+        ("reserved-prefix", "__kvstore/k", {}),
+    ):
+        with pytest.raises(kvstore.Unsupported) as error:
+            db.put(key, "", **options)
+        assert error.value.feature == feature
     for flag, count, size in (("max-txn-ops", 100, 1), ("max-request-bytes", 2, 900_000), ("max-request", 3, 900_000)):
         with pytest.raises(kvstore.TooLarge, match=flag):
             db.txn([Put(f"{number}", bytes(size), content_type="a/b") for number in range(count)])
     assert db.count() == 0
 
 
-@pytest.mark.usefixtures("patient")
-def test_batches_share_leases_and_outlive_their_loss(etcd: EtcdCluster, db: Client) -> None:
+@pytest.mark.usefixtures("long_attempt_timeout")
+def test_batch_shares_leases_and_still_works_after_they_are_revoked(etcd: EtcdCluster, db: Client) -> None:
     for _ in range(2):
         db.batch([Put(f"k{number:02}", "", ttl=600 + number / 50) for number in range(50)])
         found = etcd.call("kv/range", key=to_base64("k"), range_end=to_base64("l"))["kvs"]
@@ -145,33 +153,35 @@ def test_batches_share_leases_and_outlive_their_loss(etcd: EtcdCluster, db: Clie
             etcd.call("lease/revoke", ID=lease)
 
 
-def test_a_listing_that_narrows_its_range_misses_nothing(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_that_narrows_its_range_returns_every_key(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.backends.engines.etcd.WALK_KEYS_MAX", 5)
     keys = sorted(f"{prefix}{number}" for prefix in ("", "_", "a" * 300, "b/c/", "ÿ") for number in range(150))
     db.batch([Put(key, "", content_type="a/b") for key in keys])
-    assert [(one.key, one.content_type) for one in db.list(values=True)] == [(key, "a/b") for key in keys]
+    assert [(entry.key, entry.content_type) for entry in db.list(values=True)] == [(key, "a/b") for key in keys]
 
 
-@pytest.mark.usefixtures("patient")
-def test_a_listing_stays_narrow_where_pages_end_with_its_ranges(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("long_attempt_timeout")
+def test_listing_keeps_its_range_narrow_when_a_page_ends_at_a_range_boundary(
+    db: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     db.batch([Put(f"k{number:09b}", "") for number in range(512)])
-    walked = []
+    keys_scanned = []
     call = Etcd._call
 
-    async def counting(*arguments: Any, **named: Any) -> Any:
-        answer = await call(*arguments, **named)
-        walked.append(int(answer.get("count", 0)))
-        return answer
+    async def counting(*arguments: Any, **keywords: Any) -> Any:
+        response = await call(*arguments, **keywords)
+        keys_scanned.append(int(response.get("count", 0)))
+        return response
 
     monkeypatch.setattr("kvstore.backends.engines.etcd.WALK_KEYS_MAX", 16)
     monkeypatch.setattr(Etcd, "_call", counting)
     after = None
     while page := [*db.list(after=after, limit=4)]:
         after = page[-1].key
-    assert (after, sum(walked) < 5_000) == ("k111111111", True)  # 10,000 where it begins anew after each range
+    assert (after, sum(keys_scanned) < 5_000) == ("k111111111", True)  # 10,000 if the range is reset each time
 
 
-def test_a_watch_goes_on_within_a_transaction_and_reads_anew_after_compaction(etcd: EtcdCluster, db: Client) -> None:
+def test_watch_resumes_inside_a_transaction_and_resets_after_compaction(etcd: EtcdCluster, db: Client) -> None:
     with db.watch() as watch:
         db.txn([Put("a", ""), Put("b", "")])
         first, last = next_events(watch, 2)
@@ -182,8 +192,10 @@ def test_a_watch_goes_on_within_a_transaction_and_reads_anew_after_compaction(et
         assert (next_changes(watch), watch.resets) == ({("put", "b")}, 1)
 
 
-@pytest.mark.parametrize(("fault", "cure"), [("kill", "start"), ("pause", "resume")])
-def test_calls_locks_and_watches_outlive_the_leader(etcd: EtcdCluster, fault: str, cure: str) -> None:
+@pytest.mark.parametrize(("fault", "recovery"), [("kill", "start"), ("pause", "resume")])
+def test_requests_locks_and_watches_survive_the_loss_of_the_leader(
+    etcd: EtcdCluster, fault: str, recovery: str
+) -> None:
     leader = etcd.leader()
     with kvstore.connect([f"etcd://{etcd.hosts[leader]}", etcd.address], timeout=30) as db:
         with db.watch(fault, values=True) as watch, db.lock(fault, ttl=60) as lock:
@@ -195,16 +207,18 @@ def test_calls_locks_and_watches_outlive_the_leader(etcd: EtcdCluster, fault: st
                 lock.renew()
                 assert [event.text for event in next_events(watch, 3)] == ["1", "2", "3"]
             finally:
-                getattr(etcd, cure)(leader)
+                getattr(etcd, recovery)(leader)
         assert get_existing(db, fault).text == "3"
 
 
-def test_without_a_majority_weak_reads_go_on_and_writes_are_refused(etcd: EtcdCluster, db: Client) -> None:
+def test_weak_reads_succeed_and_writes_are_rejected_without_quorum(etcd: EtcdCluster, db: Client) -> None:
     db.put("k", "1")
     etcd.call("kv/range", key=to_base64("k"))
     etcd.kill(1, 2)
     try:
-        wait_until(lambda: "leader" not in etcd.call("maintenance/status"), "the last member to miss its leader")
+        wait_until(
+            lambda: "leader" not in etcd.call("maintenance/status"), "the last member to notice that it has no leader"
+        )
         assert get_existing(db, "k", consistency="weak").text == "1"
         with pytest.raises(kvstore.NotApplied):
             db.incr("k", timeout=0.3)
@@ -212,108 +226,115 @@ def test_without_a_majority_weak_reads_go_on_and_writes_are_refused(etcd: EtcdCl
         etcd.start(1, 2)
 
 
-class Lossy:
-    """A proxy that hangs up on the next commit: after it has passed it on, or keeping it for later.
+class LossyProxy:
+    """A proxy in front of etcd that closes the connection instead of responding.
 
-    And on answers that are too large.
+    With `drops_next_commit`, the proxy drops the response to the next commit. With `withholds_commit` as well, it does
+    not forward that commit either. It also drops every response that is larger than `response_bytes_max`.
     """
 
     def __init__(self, target: str) -> None:
         self.address = ""
         self._target = target
-        self.loses = self.keeps = self.goes_down = False
-        self.lost = b""
-        self.meanwhile: Any = lambda: None
-        self.answer_bytes_max = inf
+        self.drops_next_commit = self.withholds_commit = self.stays_down = False
+        self.dropped_commit = b""
+        self.before_disconnect: Any = lambda: None
+        self.response_bytes_max = inf
 
     async def send(self, body: bytes, method: str = "POST", path: str = "/v3/kv/txn") -> web.Response:
-        async with ClientSession() as http, http.request(method, self._target + path, data=body) as answer:
-            return web.Response(status=answer.status, body=await answer.read())
+        async with ClientSession() as http, http.request(method, self._target + path, data=body) as response:
+            return web.Response(status=response.status, body=await response.read())
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         body = await request.read()
-        if self.loses and b"request_put" in body:
-            self.loses = False
-            self.lost = body
-            if not self.keeps:
+        if self.drops_next_commit and b"request_put" in body:
+            self.drops_next_commit = False
+            self.dropped_commit = body
+            if not self.withholds_commit:
                 await self.send(body)
-            await asyncio.to_thread(self.meanwhile)
-        elif not (self.lost and self.goes_down):
-            answer = await self.send(body, request.method, request.path)
-            if (answer.content_length or 0) <= self.answer_bytes_max:
-                return answer
+            await asyncio.to_thread(self.before_disconnect)
+        elif not (self.dropped_commit and self.stays_down):
+            response = await self.send(body, request.method, request.path)
+            if (response.content_length or 0) <= self.response_bytes_max:
+                return response
         request.protocol.force_close()
         return web.Response()
 
 
 @pytest.fixture
-async def lossy(etcd: EtcdCluster, db: Client, patient: None) -> AsyncIterator[Lossy]:
-    proxy = Lossy(f"http://{etcd.hosts[0]}")
-    async with RawTestServer(proxy.handle) as server:
-        proxy.address = f"etcd://127.0.0.1:{server.port}"
-        yield proxy
+async def proxy(etcd: EtcdCluster, db: Client, long_attempt_timeout: None) -> AsyncIterator[LossyProxy]:
+    started = LossyProxy(f"http://{etcd.hosts[0]}")
+    async with RawTestServer(started.handle) as server:
+        started.address = f"etcd://127.0.0.1:{server.port}"
+        yield started
 
 
-async def test_a_lost_answer_is_found_out(lossy: Lossy) -> None:
-    async with kvstore.connect(lossy.address, timeout=30) as client:
-        lossy.loses = True
+async def test_outcome_of_a_write_is_recovered_after_a_lost_response(proxy: LossyProxy) -> None:
+    async with kvstore.connect(proxy.address, timeout=30) as client:
+        proxy.drops_next_commit = True
         assert await client.txn([kvstore.Get("n"), Incr("n")]) == [None, 1]
-        lossy.loses = True
+        proxy.drops_next_commit = True
         assert [*map(type, await client.batch([Put("k", "", create=True)]))] == [kvstore.Written]
-        lossy.loses = True
+        proxy.drops_next_commit = True
         assert (await client.vote("v", "me")).is_new
-        lossy.loses = True
+        proxy.drops_next_commit = True
         async with client.lock("l", wait=0):
             assert await client.incr("n") == 2
 
 
-async def test_a_listing_asks_for_less_where_its_answer_does_not_arrive(lossy: Lossy) -> None:
+async def test_listing_requests_smaller_pages_when_a_large_response_is_dropped(proxy: LossyProxy) -> None:
     sizes = [1] * 20 + [1000] * 60
-    lossy.answer_bytes_max = 30_000
-    async with kvstore.connect(lossy.address, timeout=30) as client:
+    proxy.response_bytes_max = 30_000
+    async with kvstore.connect(proxy.address, timeout=30) as client:
         await client.batch([Put(f"{number:02}", bytes(size)) for number, size in enumerate(sizes)])
         assert [entry.size async for entry in client.list()] == sizes
 
 
-async def test_a_write_that_was_called_not_applied_is_not_applied_later(lossy: Lossy, db: Client) -> None:
-    lossy.loses, lossy.keeps, lossy.meanwhile = True, True, lambda: db.put("k", "another's")
-    async with kvstore.connect(lossy.address, timeout=30) as client:
+async def test_write_reported_as_not_applied_is_not_applied_when_it_arrives_late(proxy: LossyProxy, db: Client) -> None:
+    proxy.drops_next_commit = True
+    proxy.withholds_commit = True
+    proxy.before_disconnect = lambda: db.put("k", "from another client")
+    async with kvstore.connect(proxy.address, timeout=30) as client:
         with pytest.raises(kvstore.Exists):
             await client.put("k", "late", create=True)
         await client.delete("k")
-        await lossy.send(lossy.lost)
+        await proxy.send(proxy.dropped_commit)
         assert await client.get("k") is None
 
 
 @pytest.mark.parametrize("idempotent", [True, False])
-async def test_what_can_not_be_found_out_is_unknown(lossy: Lossy, etcd: EtcdCluster, idempotent: bool) -> None:
-    lossy.loses = True
-    lossy.goes_down = idempotent
-    impatient = store_for_address(lossy.address, timeout_s=30, idempotent=idempotent, retry=False)
-    async with kvstore.AsyncClient(impatient) as client, kvstore.connect(etcd.address, timeout=30) as other:
+async def test_outcome_is_unknown_when_it_cannot_be_recovered(
+    proxy: LossyProxy, etcd: EtcdCluster, idempotent: bool
+) -> None:
+    proxy.drops_next_commit = True
+    proxy.stays_down = idempotent
+    without_retries = store_for_address(proxy.address, timeout_s=30, idempotent=idempotent, retry=False)
+    async with kvstore.AsyncClient(without_retries) as client, kvstore.connect(etcd.address, timeout=30) as other:
         with pytest.raises(kvstore.OutcomeUnknown) as unknown:
             await client.incr("n")
         assert await other.incr("n", idempotency_key=unknown.value.idempotency_key) == (1 if idempotent else 2)
 
 
-@pytest.mark.usefixtures("patient")
-def test_lower_limits_than_the_usual(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("long_attempt_timeout")
+def test_client_adapts_to_a_low_transaction_limit_and_reports_a_full_quota(tmp_path: Path) -> None:
     flags = ["--max-txn-ops=16", "--quota-backend-bytes=600000"]
     with EtcdCluster(tmp_path, 1, flags) as etcd, kvstore.connect(etcd.address, timeout=30) as db:
         db.batch([Put(f"{number}", "") for number in range(50)])
         written = []
-        with pytest.raises(kvstore.DiskFull, match="quota"):  # noqa: PT012 - nobody knows which write it will be
+        with pytest.raises(kvstore.DiskFull, match="quota"):  # noqa: PT012 - any of the writes may hit the quota
             while True:
                 written.append(db.put(f"large {len(written)}", bytes(100_000)))
         assert (db.count(), db.exists("0")) == (50 + len(written), True)
 
 
-@pytest.mark.usefixtures("patient")
-def test_tls_and_users(tmp_path: Path, ports: PortBlock, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("long_attempt_timeout")
+def test_tls_and_user_permissions_are_enforced(
+    tmp_path: Path, ports: PortBlock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     authority = Authority(tmp_path / "tls")
     host = f"127.0.0.1:{ports.base}"
-    own = authority.node("n1")
-    flags = [f"--cert-file={own.cert}", f"--key-file={own.key}", "--bcrypt-cost=4"]
+    certificate = authority.node("n1")
+    flags = [f"--cert-file={certificate.cert}", f"--key-file={certificate.key}", "--bcrypt-cost=4"]
     etcd = EtcdCluster(tmp_path, 1, flags)
     flags.append(f"--listen-client-urls=http://{etcd.hosts[0]},https://{host}")
     with etcd, kvstore.connect(f"etcd://app:a%2Cb@{host}", ca=authority.cert, timeout=30) as db:
@@ -321,9 +342,9 @@ def test_tls_and_users(tmp_path: Path, ports: PortBlock, monkeypatch: pytest.Mon
             etcd.call("auth/user/add", name=name, password="a,b", options={})
             etcd.call("auth/role/add", name=name)
             etcd.call("auth/user/grant", user=name, role=name)
-        for folder in ("app", "__kvstore"):
-            right = {"permType": "READWRITE", "key": to_base64(folder + "/"), "range_end": to_base64(folder + "0")}
-            etcd.call("auth/role/grant", name="app", perm=right)
+        for prefix in ("app", "__kvstore"):
+            permission = {"permType": "READWRITE", "key": to_base64(prefix + "/"), "range_end": to_base64(prefix + "0")}
+            etcd.call("auth/role/grant", name="app", perm=permission)
         db.incr("app/n")
         etcd.call("auth/enable")
         with db.watch("app/", values=True) as watch:
@@ -334,11 +355,14 @@ def test_tls_and_users(tmp_path: Path, ports: PortBlock, monkeypatch: pytest.Mon
         with pytest.raises(kvstore.NotAllowed, match="permission for the application"):
             db.put("other", "")
         with (
-            kvstore.connect(f"etcds://{host}", timeout=3_600) as wary,
+            kvstore.connect(f"etcds://{host}", timeout=3_600) as without_ca,
             pytest.raises(kvstore.NoNodeReachable, match="not trusted"),
         ):
-            wary.get("app/n")
+            without_ca.get("app/n")
         for user in ("", "app:wrong"):
             monkeypatch.setenv("ETCDCTL_USER", user)
-            with kvstore.connect(etcd.address, timeout=30) as stranger, pytest.raises(kvstore.NotAllowed, match="USER"):
-                stranger.get("app/n")
+            with (
+                kvstore.connect(etcd.address, timeout=30) as unauthenticated,
+                pytest.raises(kvstore.NotAllowed, match="USER"),
+            ):
+                unauthenticated.get("app/n")

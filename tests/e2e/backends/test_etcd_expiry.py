@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,24 +16,11 @@ from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, to_base64
 
 
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    with EtcdCluster(tmp_path_factory.mktemp("etcd"), 1) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def db(etcd: EtcdCluster) -> Iterator[Client]:
-    etcd.call("kv/deleterange", key=to_base64("\0"), range_end=to_base64("\0"))
-    with kvstore.connect(etcd.address, timeout=30) as client:
-        yield client
-
-
 def put_with_long_lease(etcd: EtcdCluster, *keys: str, expires_in: float = -1) -> str:
     """Store the value 7 as a client does, but with a lease that outlasts its expiry time. Return its version."""
     lease = etcd.call("lease/grant", TTL=9_000)["ID"]
-    note = json.dumps({"content_type": "a/b", "expires_at_ms": int((time.time() + expires_in) * 1000)})
-    pairs = [pair for key in keys for pair in ((key, "7"), (f"__kvstore/note/{key}", note))]
+    metadata = json.dumps({"content_type": "a/b", "expires_at_ms": int((time.time() + expires_in) * 1000)})
+    pairs = [pair for key in keys for pair in ((key, "7"), (f"__kvstore/note/{key}", metadata))]
     puts = [{"request_put": {"key": to_base64(key), "value": to_base64(value), "lease": lease}} for key, value in pairs]
     return f"{int(etcd.call('kv/txn', success=puts)['header']['revision']):016x}"
 
@@ -43,7 +29,7 @@ def is_stored(etcd: EtcdCluster, key: str) -> bool:
     return "kvs" in etcd.call("kv/range", key=to_base64(key))
 
 
-def test_a_value_expires_although_its_lease_is_renewed(etcd: EtcdCluster, db: Client) -> None:
+def test_value_expires_although_its_lease_is_renewed(etcd: EtcdCluster, db: Client) -> None:
     db.put("k", "secret", ttl=2)
     leases = etcd.call("lease/leases")["leases"]
 
@@ -73,7 +59,7 @@ def test_no_read_returns_an_expired_value(etcd: EtcdCluster, db: Client, tmp_pat
     assert not any(is_stored(etcd, key) for key in ("k00", "__kvstore/note/k00", "k59", "m59"))
 
 
-def test_conditions_and_edits_treat_an_expired_value_as_absent(etcd: EtcdCluster, db: Client) -> None:
+def test_conditions_and_atomic_operations_treat_an_expired_value_as_absent(etcd: EtcdCluster, db: Client) -> None:
     version = put_with_long_lease(
         etcd, "match", "compare", "touch", "create", "batch1", "batch2", "incr", "append", "keep"
     )
@@ -91,7 +77,7 @@ def test_conditions_and_edits_treat_an_expired_value_as_absent(etcd: EtcdCluster
     assert found == dict.fromkeys(["create", "batch1", "batch2", "incr", "append", "keep"], (b"1", None))
 
 
-def test_a_user_who_may_not_delete_an_expired_value_does_not_get_it(tmp_path: Path) -> None:
+def test_expired_value_is_hidden_from_a_user_who_may_not_delete_it(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, ["--bcrypt-cost=4"]) as etcd:
         version = put_with_long_lease(etcd, "app/k")
         reader = etcd.add_user("reader", {"app/": "READ", "__kvstore/": "READ"})
@@ -101,7 +87,7 @@ def test_a_user_who_may_not_delete_an_expired_value_does_not_get_it(tmp_path: Pa
             assert [(event.kind, event.version) for event in next_events(watch)] == [("expire", version)]
 
 
-def test_a_watch_reports_each_expiry_once_although_nobody_reads_the_key(
+def test_watch_reports_each_expiry_once_although_nobody_reads_the_key(
     etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.backends.engines.expiry.TRACKED_MAX", 2)
@@ -122,7 +108,7 @@ def test_a_watch_reports_each_expiry_once_although_nobody_reads_the_key(
         assert [event.key for event in next_events(watch)] == ["end"]
 
 
-def test_a_resumed_watch_does_not_replay_expired_values(etcd: EtcdCluster, db: Client) -> None:
+def test_resumed_watch_does_not_replay_expired_values(etcd: EtcdCluster, db: Client) -> None:
     with db.watch() as watch:
         db.put("start", "")
         (start,) = next_events(watch)
@@ -139,14 +125,14 @@ def test_a_resumed_watch_does_not_replay_expired_values(etcd: EtcdCluster, db: C
     ]
 
 
-@pytest.mark.parametrize("error_s", [-3_600, 3_600])
-def test_a_client_with_a_wrong_clock_uses_the_clock_of_etcd(
-    etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch, error_s: int
+@pytest.mark.parametrize("skew_s", [-3_600, 3_600])
+def test_client_with_a_skewed_clock_uses_the_clock_of_etcd(
+    etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch, skew_s: int
 ) -> None:
     db.put("before", "", ttl=600)
-    with monkeypatch.context() as wrong:
+    with monkeypatch.context() as patch:
         for module in ("calls", "etcd", "server_clock"):
-            wrong.setattr(f"kvstore.backends.engines.{module}.wall_ms", lambda: int((time.time() + error_s) * 1000))
+            patch.setattr(f"kvstore.backends.engines.{module}.wall_ms", lambda: int((time.time() + skew_s) * 1000))
         db.put("during", "", ttl=600)
         assert get_existing(db, "before").expires_in == pytest.approx(600, abs=120)
     assert get_existing(db, "during").expires_in == pytest.approx(600, abs=120)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from base64 import b64decode
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 from pathlib import Path
 
@@ -28,26 +28,17 @@ UNNUMBERED = Path(__file__).with_name("etcd_layout_unnumbered.json")
 """The keys that the last release without a layout version wrote. Only the expiry time was moved further ahead."""
 
 
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    with EtcdCluster(tmp_path_factory.mktemp("etcd"), 1) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def db(etcd: EtcdCluster) -> Iterator[Client]:
-    etcd.call("kv/deleterange", key=to_base64("\0"), range_end=to_base64("\0"))
-    with kvstore.connect(etcd.address, timeout=30) as client:
-        yield client
-
-
-def stored(etcd: EtcdCluster) -> dict[str, str]:
+def stored_keys(etcd: EtcdCluster) -> dict[str, str]:
     found = etcd.call("kv/range", key=to_base64("\0"), range_end=to_base64("\0")).get("kvs", ())
     return {b64decode(kv["key"]).decode(): b64decode(kv.get("value", "")).decode() for kv in found}
 
 
 class OtherRelease:
-    """Refuses responses above 4 MiB as etcd 3.4.16 does, and member/list as 3.5.28 does for all users but root."""
+    """A proxy that imitates other releases of etcd.
+
+    The proxy rejects responses above 4 MiB as etcd 3.4.16 does, and rejects member/list as 3.5.28 does for all users
+    but root.
+    """
 
     DENIED = "etcdserver: permission denied"
 
@@ -55,7 +46,7 @@ class OtherRelease:
         self.address = ""
         self._target = target
         self.denies_next_watch = False
-        """etcd 3.4.21 and 3.5.5 say this when the login of a watch has expired."""
+        """Whether to cancel the next watch with "permission denied", as 3.4.21 and 3.5.5 do when its login expires."""
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.path.endswith("member/list"):
@@ -66,16 +57,16 @@ class OtherRelease:
             return web.Response(text=json.dumps({"result": result}) + "\n")
         url = self._target + request.path
         body = await request.read()
-        async with ClientSession() as http, http.request(request.method, url, data=body) as answer:
+        async with ClientSession() as http, http.request(request.method, url, data=body) as response:
             if not request.path.endswith("watch"):
-                if (size := len(body := await answer.read()) * 3 // 4) <= 4 << 20:
-                    return web.Response(status=answer.status, body=body)
+                if (size := len(body := await response.read()) * 3 // 4) <= 4 << 20:
+                    return web.Response(status=response.status, body=body)
                 message = f"grpc: received message larger than max ({size} vs. 4194304)"
                 return web.json_response({"message": message, "code": 8}, status=429)
             stream = web.StreamResponse()
             await stream.prepare(request)
             with suppress(ClientError, ConnectionError):
-                async for chunk in answer.content.iter_any():
+                async for chunk in response.content.iter_any():
                     await stream.write(chunk)
             return stream
 
@@ -88,14 +79,16 @@ async def other_release(etcd: EtcdCluster, db: Client) -> AsyncIterator[OtherRel
         yield proxy
 
 
-async def test_large_reads_fit_through_an_early_gateway(other_release: OtherRelease, db: Client) -> None:
+async def test_large_reads_work_with_the_4_mib_response_limit_of_early_releases(
+    other_release: OtherRelease, db: Client
+) -> None:
     keys = [db.put(f"k{number}", bytes(900_000)).key for number in range(6)]
     async with kvstore.connect(other_release.address, timeout=30) as client:
         assert [entry.key async for entry in client.list()] == keys
         assert [len(found.value) for found in await client.txn([Get(key) for key in keys])] == [900_000] * 6
 
 
-async def test_a_watch_goes_on_when_an_expired_login_is_called_a_missing_permission(
+async def test_watch_continues_when_an_expired_login_is_reported_as_permission_denied(
     other_release: OtherRelease,
 ) -> None:
     other_release.denies_next_watch = True
@@ -105,12 +98,12 @@ async def test_a_watch_goes_on_when_an_expired_login_is_called_a_missing_permiss
     assert (other_release.denies_next_watch, written.receipt.n) == (False, 1)
 
 
-async def test_a_large_backlog_of_changes_arrives_in_whole_revisions(etcd: EtcdCluster, db: Client) -> None:
+async def test_large_backlog_of_changes_arrives_in_whole_revisions(etcd: EtcdCluster, db: Client) -> None:
     start = int(db.put("start", "").version, 16)
     for number in range(5):  # etcd cuts its response after 2 MiB, which is inside the second transaction.
         db.txn([Put(f"k{number}{part}", bytes(450_000)) for part in "abc"])
-    make, address = resolve_engine([etcd.address], NO_CREDENTIALS)
-    engine = make(address)
+    create_engine, address = resolve_engine([etcd.address], NO_CREDENTIALS)
+    engine = create_engine(address)
     sizes = []
     try:
         async with aclosing(engine.changes(b"k", b"l", start)) as stream:
@@ -121,7 +114,7 @@ async def test_a_large_backlog_of_changes_arrives_in_whole_revisions(etcd: EtcdC
     assert sizes == [3] * 5
 
 
-def test_no_lease_collects_many_keys(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_keys_on_one_lease_is_limited(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.backends.engines.leases.LEASE_KEYS_MAX", 5)
     for number in range(30):
         db.put(f"single{number}", "")
@@ -132,7 +125,7 @@ def test_no_lease_collects_many_keys(etcd: EtcdCluster, db: Client, monkeypatch:
 
 
 @pytest.mark.parametrize("version_key", [{}, {FORMAT: '{"version":1}'}], ids=["unnumbered", "version 1"])
-def test_the_keys_of_earlier_releases_are_understood(
+def test_keys_written_by_earlier_kvstore_releases_are_readable(
     etcd: EtcdCluster, db: Client, version_key: dict[str, str]
 ) -> None:
     sample = json.loads(UNNUMBERED.read_text()) | version_key
@@ -146,28 +139,30 @@ def test_the_keys_of_earlier_releases_are_understood(
     ]
     assert (get_existing(db, "k").text, db.vote("v", "late").value, db.lock_info("l").fence) == ("7", 1, fence)
     assert (db.incr("n", idempotency_key="once"), get_existing(db, "n").text) == (1, "1")
-    assert stored(etcd) == sample
+    assert stored_keys(etcd) == sample
     db.put("new", "")
-    assert stored(etcd)[FORMAT] == '{"version":1}'
+    assert stored_keys(etcd)[FORMAT] == '{"version":1}'
 
 
-def test_a_newer_layout_is_refused(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_layout_version_is_rejected(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.backends.engines.layout_version.RECHECK_S", 0)
     db.put("k", "1")
     etcd.call("kv/put", key=to_base64(FORMAT), value=to_base64('{"version":2,"more":true}'))
-    before = stored(etcd)
+    before = stored_keys(etcd)
     with kvstore.connect(etcd.address, timeout=30) as new:
         for call in (lambda: db.put("k", "2"), lambda: new.get("k"), new.count, lambda: new.vote("v", "me")):
-            with pytest.raises(kvstore.Unsupported, match=r"layout version 2.*Upgrade") as refusal:
+            with pytest.raises(kvstore.Unsupported, match=r"layout version 2.*Upgrade") as error:
                 call()
-            assert refusal.value.feature == "layout-version"
-    assert stored(etcd) == before
+            assert error.value.feature == "layout-version"
+    assert stored_keys(etcd) == before
 
 
 def test_users_without_access_to_the_version_key_still_work(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, ["--bcrypt-cost=4"]) as etcd:
-        own = dict.fromkeys(["app/", "__kvstore/note/app/", "__kvstore/once/", "__kvstore/deleted"], "READWRITE")
-        users = [etcd.add_user("narrow", own), etcd.add_user("reading", own | {FORMAT: "READ"})]
+        permissions = dict.fromkeys(
+            ["app/", "__kvstore/note/app/", "__kvstore/once/", "__kvstore/deleted"], "READWRITE"
+        )
+        users = [etcd.add_user("narrow", permissions), etcd.add_user("reading", permissions | {FORMAT: "READ"})]
         bare = etcd.add_user("bare", {"app/": "READ"})
         etcd.enable_auth()
         for user in users:

@@ -1,4 +1,4 @@
-"""Eight processes share one file: a counter inside a lock, while some are stopped and some are killed; and votes."""
+"""Eight processes share one file and use its locks, registers and votes, while some are paused or killed."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from tests.support.cluster_harness import clean_environment, wait_until
 
 WORKERS = 8
 PAUSED_S = 3 * TTL_S + 0.5
-"""Three leases: the one thing here that needs time to pass."""
+"""How long workers stay paused: more than three leases, so that their locks have certainly expired."""
 
 
 class Workers:
-    """The processes, and what they have told."""
+    """The worker processes of a test, and the events that they log."""
 
-    def __init__(self, folder: Path) -> None:
-        self.file = folder / "app.db"
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.file = directory / "app.db"
+        self._directory = directory
         self.running: list[subprocess.Popen[bytes]] = []
 
     def start(self, task: str) -> subprocess.Popen[bytes]:
-        """One more."""
-        log = self._folder / f"{len(self.running)}.log"
+        """Start one more worker with the given task."""
+        log = self._directory / f"{len(self.running)}.log"
         command = [
             sys.executable,
             "-m",
@@ -51,37 +51,37 @@ class Workers:
         return worker
 
     def events(self) -> list[dict[str, Any]]:
-        """All that was told, in the order of time."""
-        lines = [line for log in self._folder.glob("*.log") for line in log.read_text().splitlines()]
+        """Return the events of all workers, oldest first."""
+        lines = [line for log in self._directory.glob("*.log") for line in log.read_text().splitlines()]
         return sorted(map(json.loads, lines), key=lambda event: event["at"])
 
-    def told(self, what: str) -> list[dict[str, Any]]:
-        """When this was told."""
-        return [event for event in self.events() if event["what"] == what]
+    def events_of(self, kind: str) -> list[dict[str, Any]]:
+        """Return the events of one kind, oldest first."""
+        return [event for event in self.events() if event["what"] == kind]
 
-    def wait_for_more(self, writes: int) -> None:
-        """Until so many more increments were acknowledged."""
-        before = len(self.told("wrote"))
-        wait_until(lambda: len(self.told("wrote")) >= before + writes, f"{writes} more increments", 60)
+    def wait_for_increments(self, writes: int) -> None:
+        """Wait until the given number of further increments have been acknowledged."""
+        before = len(self.events_of("wrote"))
+        wait_until(lambda: len(self.events_of("wrote")) >= before + writes, f"{writes} more increments", 60)
 
-    def pause_a_holder(self, number: int) -> int:
-        """Lets this worker stop between reading and writing, the next time it holds the lock; its process id."""
-        (self._folder / f"{number}.pause").touch()
+    def pause_lock_holder(self, number: int) -> int:
+        """Make a worker pause between its read and its write when it next holds the lock. Return its pid."""
+        (self._directory / f"{number}.pause").touch()
         pid = self.running[number].pid
-        wait_until(lambda: is_stopped(pid), "a holder to stop", 60)
+        wait_until(lambda: is_stopped(pid), "a lock holder to pause", 60)
         return pid
 
-    def end(self) -> None:
-        """Lets each that lives finish what it has begun."""
-        living = [worker for worker in self.running if worker.poll() is None]
-        for worker in living:
+    def finish(self) -> None:
+        """Tell the running workers to finish their current operation and exit, and wait for them."""
+        alive = [worker for worker in self.running if worker.poll() is None]
+        for worker in alive:
             if worker.stdin is not None:
                 worker.stdin.close()
-        for worker in living:
+        for worker in alive:
             assert worker.wait(60) == 0
 
     def close(self) -> None:
-        """Leaves nothing behind."""
+        """Kill all workers."""
         for worker in self.running:
             worker.kill()
             worker.wait()
@@ -101,40 +101,42 @@ def workers(tmp_path: Path) -> Iterator[Workers]:
 
 
 @pytest.mark.parametrize("task", ["count", "fence"])
-def test_no_increment_is_lost_whoever_is_stopped_or_killed(workers: Workers, task: str) -> None:
-    source = random.Random(7)
+def test_no_increment_is_lost_when_workers_are_paused_or_killed(workers: Workers, task: str) -> None:
+    rng = random.Random(7)
     for _ in range(WORKERS):
         workers.start(task)
-    wait_until(lambda: len(workers.told("ready")) == WORKERS, "all workers to be ready", 60)
-    began_s = time.monotonic()
-    workers.wait_for_more(120)
-    check_shares(workers, began_s)
+    wait_until(lambda: len(workers.events_of("ready")) == WORKERS, "all workers to be ready", 60)
+    start_s = time.monotonic()
+    workers.wait_for_increments(120)
+    check_fairness(workers, start_s)
 
-    # Two that hold the lock are stopped between reading and writing, one anywhere, maybe within a transaction.
-    stopped = [workers.pause_a_holder(0), workers.pause_a_holder(1)]
-    elsewhere = workers.running[2].pid
-    os.kill(elsewhere, signal.SIGSTOP)
+    # Pause two lock holders between their read and write, and a third worker anywhere, perhaps inside a transaction.
+    stopped = [workers.pause_lock_holder(0), workers.pause_lock_holder(1)]
+    third_pid = workers.running[2].pid
+    os.kill(third_pid, signal.SIGSTOP)
     time.sleep(PAUSED_S)
-    for pid in (*stopped, elsewhere):
+    for pid in (*stopped, third_pid):
         os.kill(pid, signal.SIGCONT)
     for pid in stopped:
-        wait_until(lambda pid=pid: any(one["pid"] == pid for one in workers.told("refused")), "a refusal", 60)
-    workers.wait_for_more(20)
+        wait_until(
+            lambda pid=pid: any(event["pid"] == pid for event in workers.events_of("refused")), "a rejected write", 60
+        )
+    workers.wait_for_increments(20)
 
     killed: set[int] = set()
-    for victim in source.sample(range(3, WORKERS), 2):
+    for victim in rng.sample(range(3, WORKERS), 2):
         workers.running[victim].kill()
         workers.running[victim].wait()
         killed.add(workers.running[victim].pid)
         workers.start(task)
-        workers.wait_for_more(5)
-    workers.end()
+        workers.wait_for_increments(5)
+    workers.finish()
     check_history(workers, killed)
 
 
-def check_shares(workers: Workers, began_s: float) -> None:
-    """While nobody is disturbed all get about the same: nobody starves."""
-    shares = Counter(event["pid"] for event in workers.told("granted") if event["at"] >= began_s)
+def check_fairness(workers: Workers, start_s: float) -> None:
+    """Check that all workers got the lock about equally often, so that none starves."""
+    shares = Counter(event["pid"] for event in workers.events_of("granted") if event["at"] >= start_s)
     fair = shares.total() / WORKERS
     assert len(shares) == WORKERS
     assert fair / 3 <= min(shares.values()), shares
@@ -142,53 +144,53 @@ def check_shares(workers: Workers, began_s: float) -> None:
 
 
 def check_history(workers: Workers, killed: set[int]) -> None:
-    wrote = workers.told("wrote")
-    writing = workers.told("writing")
+    wrote = workers.events_of("wrote")
+    writing = workers.events_of("writing")
     in_flight = sum(
-        sum(one["pid"] == pid for one in writing) - sum(one["pid"] == pid for one in wrote) for pid in killed
+        sum(event["pid"] == pid for event in writing) - sum(event["pid"] == pid for event in wrote) for pid in killed
     )
     with kvstore.open(workers.file) as db:
         found = db.get(COUNTER)
     assert found is not None
-    assert len(wrote) <= int(found.text) <= len(wrote) + in_flight, "every acknowledged increment counts, once"
-    assert len({event["number"] for event in wrote}) == len(wrote), "no two wrote the same number"
+    assert len(wrote) <= int(found.text) <= len(wrote) + in_flight, "each acknowledged increment must count once"
+    assert len({event["number"] for event in wrote}) == len(wrote), "two workers wrote the same number"
     in_order = sorted(wrote, key=lambda event: event["number"])
     fences = [event["fence"] for event in in_order]
-    assert fences == sorted(set(fences)), "holders follow one another in the order of their fences"
-    granted = [event["fence"] for event in workers.told("granted")]
+    assert fences == sorted(set(fences)), "the writes must be in the order of their fencing tokens"
+    granted = [event["fence"] for event in workers.events_of("granted")]
     assert len(set(granted)) == len(granted)
-    assert {event["why"] for event in workers.told("refused")} <= {"Fenced", "LockLost"}
+    assert {event["why"] for event in workers.events_of("refused")} <= {"Fenced", "LockLost"}
     checker = sqlite3.connect(workers.file)
     assert checker.execute("PRAGMA integrity_check").fetchone() == ("ok",)
     checker.close()
 
 
-def test_a_change_of_a_register_is_one_step(workers: Workers) -> None:
+def test_register_update_is_atomic_across_processes(workers: Workers) -> None:
     for _ in range(WORKERS):
         workers.start("change")
-    wait_until(lambda: len(workers.told("done")) == WORKERS, "all changes", 120)
-    workers.end()
+    wait_until(lambda: len(workers.events_of("done")) == WORKERS, "all changes", 120)
+    workers.finish()
     file = SharedFile(workers.file)
-    assert file.read(lambda reading: reading.register(REGISTER)).value == b"%d" % (WORKERS * INCREMENTS)
+    assert file.read(lambda transaction: transaction.register(REGISTER)).value == b"%d" % (WORKERS * INCREMENTS)
     file.close()
 
 
-def test_a_vote_never_has_two_winners(workers: Workers) -> None:
+def test_vote_never_has_two_winners(workers: Workers) -> None:
     for _ in range(WORKERS):
         workers.start("vote")
     victims = workers.running[:2]
-    wait_until(lambda: len(workers.told("voted")) > VOTES, "some votes", 60)
+    wait_until(lambda: len(workers.events_of("voted")) > VOTES, "some votes", 60)
     for victim in victims:
         victim.kill()
         victim.wait()
-    workers.end()
+    workers.finish()
     for number in range(VOTES):
-        votes = [event for event in workers.told("voted") if event["number"] == number]
+        votes = [event for event in workers.events_of("voted") if event["number"] == number]
         assert len(votes) >= WORKERS - len(victims)
         (winner,) = {event["winner"] for event in votes}
         new = [event for event in votes if event["is_new"]]
         assert all(event["pid"] == int(winner) for event in new)
-        assert len(new) == 1 or int(winner) in {victim.pid for victim in victims}, "one was told that it decided it"
+        assert len(new) == 1 or int(winner) in {victim.pid for victim in victims}, "exactly one voter must get is_new"
     with kvstore.open(workers.file) as db:
         decision = db.vote_result("vote 0")
         assert decision is not None

@@ -1,4 +1,8 @@
-"""Backups are of one moment, whole and checked; what is restored shuts out all who remember the old cluster."""
+"""`kvstore backup` and `kvstore restore` on real nodes.
+
+A backup is a consistent, complete and checksummed snapshot. A restored cluster rejects the fencing tokens of the old
+one.
+"""
 
 from __future__ import annotations
 
@@ -28,76 +32,79 @@ JSON = {"Content-Type": "application/json"}
 
 
 @pytest.fixture
-def lone(tmp_path: Path) -> Iterator[ClusterHarness]:
+def single_node(tmp_path: Path) -> Iterator[ClusterHarness]:
     with ClusterHarness(tmp_path / "lone", 1, replicas=1) as cluster:
         yield cluster
 
 
-async def values_of(reading: SnapshotDownload) -> dict[str, bytes]:
-    return {one.key.decode(): one.value async for one in reading.entries(lambda _: None) if one.is_user_value}
+async def values_of(download: SnapshotDownload) -> dict[str, bytes]:
+    return {entry.key.decode(): entry.value async for entry in download.entries(lambda _: None) if entry.is_user_value}
 
 
-async def test_a_snapshot_has_all_that_was_acknowledged_nothing_later_and_no_half_transaction(
+async def test_snapshot_has_all_acknowledged_writes_no_later_ones_and_no_partial_transaction(
     cluster3: ClusterHarness,
 ) -> None:
     written = -1
-    is_over = False
+    is_done = False
 
     async def transfer() -> None:
-        while not is_over:
-            one, other = random.sample(range(30), 2)
-            await client.txn([Incr(f"bank/{one}", -7), Incr(f"bank/{other}", 7)])
+        while not is_done:
+            payer, payee = random.sample(range(30), 2)
+            await client.txn([Incr(f"bank/{payer}", -7), Incr(f"bank/{payee}", 7)])
 
-    async def write_in_turn() -> None:
+    async def write_sequence() -> None:
         nonlocal written
-        while not is_over:
+        while not is_done:
             await client.put(f"turn/{(written + 1) % 5}", str(written + 1))
             written += 1
 
     connected = kvstore.connect(cluster3.endpoints, timeout=60, idempotent=False)
     async with connected as client, Nodes(cluster3.endpoints) as nodes, asyncio.TaskGroup() as group:
         await client.batch([Put(f"turn/{number % 5}", str(number)) for number in range(-5, 0)])
-        for work in (write_in_turn, *[transfer] * 5):
+        for work in (write_sequence, *[transfer] * 5):
             group.create_task(work())
         for _ in range(10):
             before = written
-            async with SnapshotDownload(nodes) as reading:
+            async with SnapshotDownload(nodes) as download:
                 after = written
-                values = await values_of(reading)
+                values = await values_of(download)
             assert sum(int(value) for key, value in values.items() if key.startswith("bank/")) == 0
             first, *_, last = sorted(int(values[f"turn/{number}"]) for number in range(5))
             assert before <= first + 4 == last <= after + 1
-        is_over = True
+        is_done = True
 
 
-async def test_a_snapshot_outlasts_changes_and_a_node_but_not_a_majority(tmp_path: Path) -> None:
-    held = {f"large/{number}": os.urandom(1 << 20) for number in range(18)} | {"gone": b"soon"}
+async def test_snapshot_survives_writes_and_the_loss_of_one_node_but_not_of_a_majority(tmp_path: Path) -> None:
+    expected = {f"large/{number}": os.urandom(1 << 20) for number in range(18)} | {"gone": b"soon"}
     with ClusterHarness(tmp_path) as cluster:
         async with kvstore.connect(cluster.endpoints, timeout=60) as client, Nodes(cluster.endpoints) as nodes:
-            for key, value in held.items():
+            for key, value in expected.items():
                 await client.batch([Put(key, value)])
-            async with SnapshotDownload(nodes) as reading:
-                await client.batch([*(Put(key, "later") for key in (*held, "new")), kvstore.Delete("gone")])
-                await values_of(reading)
-                first = next((name for name in cluster.names if name in str(reading.omitted)), "n1")
+            async with SnapshotDownload(nodes) as download:
+                await client.batch([*(Put(key, "later") for key in (*expected, "new")), kvstore.Delete("gone")])
+                await values_of(download)
+                first = next((name for name in cluster.names if name in str(download.omitted)), "n1")
                 cluster.kill(first)
-                assert await values_of(reading) == held
-                assert f"stored only on {first}" in str(reading.omitted)
+                assert await values_of(download) == expected
+                assert f"stored only on {first}" in str(download.omitted)
 
                 cluster.restart(first)
                 cluster.kill(second := cluster.others(first)[0])
                 cluster.restart(second)
                 with pytest.raises(kvstore.KvstoreError, match="Take a new snapshot"):
-                    await values_of(reading)
+                    await values_of(download)
 
 
-def test_a_chain_of_backups_fills_a_cluster_of_another_size(
-    cluster3: ClusterHarness, lone: ClusterHarness, tmp_path: Path
+def test_backup_chain_restores_into_a_cluster_of_another_size(
+    cluster3: ClusterHarness, single_node: ClusterHarness, tmp_path: Path
 ) -> None:
     old_cli = Cli(cluster3.endpoints)
-    new_cli = Cli(lone.endpoints)
+    new_cli = Cli(single_node.endpoints)
     files = [str(tmp_path / name) for name in "abc"]
-    with kvstore.connect(cluster3.endpoints, timeout=30) as old, kvstore.connect(lone.endpoints, timeout=30) as new:
+    with (
+        kvstore.connect(cluster3.endpoints, timeout=30) as old,
+        kvstore.connect(single_node.endpoints, timeout=30) as new,
+    ):
         for start in range(3):
             old.batch([Put(f"many/{start}/ü {number}", bytes([number % 256]) * start) for number in range(800)])
         old.put("brief", "{}", ttl=3600, content_type="application/json")
@@ -114,15 +121,18 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
         with old.lock("job") as lock:
             latest = old.put("fenced", "1", fence=(after := lock.fenced))
 
-        aside = Path(files[1]).rename(lone.directory / "moved")
+        moved = Path(files[1]).rename(single_node.directory / "moved")
         assert "is missing" in new_cli("restore", files[2]).err
-        assert new_cli("restore", files[2], str(aside)).json()["keys"] == old.count("")
+        assert new_cli("restore", files[2], str(moved)).json()["keys"] == old.count("")
 
-        saved, restored = ([(one.key, one.value) for one in client.list(values=True)] for client in (old, new))
+        saved, restored = ([(entry.key, entry.value) for entry in client.list(values=True)] for client in (old, new))
         assert restored == saved
-        was = old.get("brief")
-        now = new.get("brief")
-        assert (now.content_type, now.expires_in) == (was.content_type, pytest.approx(was.expires_in, abs=30))
+        original = old.get("brief")
+        copied = new.get("brief")
+        assert (copied.content_type, copied.expires_in) == (
+            original.content_type,
+            pytest.approx(original.expires_in, abs=30),
+        )
         assert new.get("fenced").version > latest.version
         assert b"blue" in new_cli("vote", "colour").out
         assert b"read:shop/" in new_cli("token", "list").out
@@ -131,16 +141,16 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
                 with pytest.raises(kvstore.Fenced):
                     new.put(key, "late", fence=fence)
             for _ in range(grants):
-                with new.lock("job") as anew:
-                    new.put("fenced", "2", fence=anew)
-        assert new_cli("restore", files[2], str(aside)).code == 4
+                with new.lock("job") as new_lock:
+                    new.put("fenced", "2", fence=new_lock)
+        assert new_cli("restore", files[2], str(moved)).code == 4
         assert new.get("fenced").value == b"2"
 
 
-async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahead(
-    lone: ClusterHarness, tmp_path: Path
+async def test_interrupted_restore_resumes_and_handles_versions_from_a_clock_that_was_ahead(
+    single_node: ClusterHarness, tmp_path: Path
 ) -> None:
-    cli = Cli(lone.endpoints)
+    cli = Cli(single_node.endpoints)
     path = tmp_path / "backup"
     parts = count()
     ahead_ms = unix_ms_of(int(cli("delete", "k").json()["version"], 16)) + 3_600_000
@@ -151,97 +161,105 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
             )
         backup = writer.finish()
     (tmp_path / "cut").write_bytes(path.read_bytes()[:-1])
-    assert [cli(*words, str(tmp_path / "cut")).code for words in (["restore"], ["backup", "check"])] == [9, 9]
+    assert [cli(*arguments, str(tmp_path / "cut")).code for arguments in (["restore"], ["backup", "check"])] == [9, 9]
 
-    def break_off(_: object) -> None:
+    def interrupt(_: object) -> None:
         if next(parts):
             raise InterruptedError
 
-    async with kvstore.connect(lone.endpoints, timeout=30) as client, Nodes(lone.endpoints) as nodes:
-        stray = Request("POST", RESTORE, body=b'{"backup": "ahead", "is_last": true}', headers=JSON, is_timed=False)
+    async with kvstore.connect(single_node.endpoints, timeout=30) as client, Nodes(single_node.endpoints) as nodes:
+        orphan_part = Request(
+            "POST", RESTORE, body=b'{"backup": "ahead", "is_last": true}', headers=JSON, is_timed=False
+        )
         with pytest.raises(kvstore.KvstoreError, match="did not begin here"):
-            await nodes.send(stray, 30)
+            await nodes.send(orphan_part, 30)
         assert await client.count("") == 0
         with pytest.raises(InterruptedError):
-            await restore(nodes, [backup], break_off)
+            await restore(nodes, [backup], interrupt)
         assert cli("count").code == 5
         last = b'{"backup": "ahead", "is_last": true, "entries": [["aw=="]]}'
         with pytest.raises(kvstore.BadRequest, match="last part of a restore must have no entries"):
             await nodes.send(Request("POST", RESTORE, {}, JSON, last, is_timed=False), 30)
-        half = cli("backup", str(tmp_path / "half"))
-        assert "unfinished restore" in half.err
-        assert 0 < half.json()["keys"] < 4_500
+        partial = cli("backup", str(tmp_path / "half"))
+        assert "unfinished restore" in partial.err
+        assert 0 < partial.json()["keys"] < 4_500
         assert cli("restore", str(path)).json()["keys"] == await client.count("") == 4_500
         assert (await client.get("04499")).version > version_text(backup.trailer.version)
         async with client.lock("job") as lock:
             await client.put("04499", "mine", fence=lock)
 
 
-def test_a_restore_refuses_a_cluster_whose_locks_were_used(lone: ClusterHarness, tmp_path: Path) -> None:
-    cli = Cli(lone.endpoints)
+def test_restore_rejects_a_cluster_whose_locks_were_used(single_node: ClusterHarness, tmp_path: Path) -> None:
+    cli = Cli(single_node.endpoints)
     file = str(tmp_path / "backup")
-    with kvstore.connect(lone.endpoints, timeout=30) as client, client.lock("job", ttl=600) as lock:
+    with kvstore.connect(single_node.endpoints, timeout=30) as client, client.lock("job", ttl=600) as lock:
         client.put("k", "saved", fence=lock)
         assert cli("backup", file).code == 0
         client.delete("k")
-        refused = cli("restore", file)  # it would free the lock under its holder, whose fence the node knows as good
-        assert (refused.code, "locks" in refused.err, client.count("")) == (4, True, 0)
+        # A restore would free the lock while the node still accepts the holder's fencing token.
+        rejected = cli("restore", file)
+        assert (rejected.code, "locks" in rejected.err, client.count("")) == (4, True, 0)
 
 
-def test_a_restore_that_fails_midway_never_says_that_nothing_was_written(lone: ClusterHarness, tmp_path: Path) -> None:
+def test_restore_that_fails_midway_reports_an_unknown_outcome(single_node: ClusterHarness, tmp_path: Path) -> None:
     with BackupWriter(tmp_path / "backup", BackupHeader("odd", 1)) as writer:
         writer.add(SnapshotEntry(b"large", 1, bytes(1 << 20), "text/plain"))
         writer.add(SnapshotEntry(b"no key \xff", 1, b"", "text/plain"))
         writer.finish()
-    ended = Cli(lone.endpoints)("restore", str(tmp_path / "backup"))
-    assert (ended.code, "may have only a part" in ended.err) == (6, True), ended.err
+    result = Cli(single_node.endpoints)("restore", str(tmp_path / "backup"))
+    assert (result.code, "may have only a part" in result.err) == (6, True), result.err
 
 
-def test_a_folder_rotates_on_a_schedule_and_loses_nothing_else(lone: ClusterHarness, tmp_path: Path) -> None:
-    cli = Cli(lone.endpoints)
-    folder = tmp_path / "backups"
-    base = Path(cli("backup", "--to", str(folder)).json()["file"])
-    assert cli("backup", str(folder / "mine"), "--since", str(folder)).code == 0
-    (folder / "notes").write_text("mine, too")
-    assert cli("backup", str(folder / "notes")).code == 2
+def test_scheduled_backups_rotate_and_leave_other_files_alone(single_node: ClusterHarness, tmp_path: Path) -> None:
+    cli = Cli(single_node.endpoints)
+    directory = tmp_path / "backups"
+    base = Path(cli("backup", "--to", str(directory)).json()["file"])
+    assert cli("backup", str(directory / "mine"), "--since", str(directory)).code == 0
+    (directory / "notes").write_text("mine, too")
+    assert cli("backup", str(directory / "notes")).code == 2
 
-    with cli.started("backup", "--to", str(folder), "--keep", "2", "--every", "50ms") as schedule:
+    with cli.started("backup", "--to", str(directory), "--keep", "2", "--every", "50ms") as schedule:
         try:
-            wait_until(lambda: b'"removed": ["' in schedule.stdout.readline(), "one to go")
+            wait_until(lambda: b'"removed": ["' in schedule.stdout.readline(), "an old backup to be removed")
         finally:
             schedule.kill()
-    newest = cli("backup", "--to", str(folder), "--keep", "2").json()
+    newest = cli("backup", "--to", str(directory), "--keep", "2").json()
 
-    assert len(set(folder.iterdir()) - {base, folder / "mine", folder / "notes"}) == 2
-    assert load_chain([folder / "mine"])[0].path == base
-    assert Cli([])("backup", "check", str(folder)).json()["moment"] == newest["moment"]
+    assert len(set(directory.iterdir()) - {base, directory / "mine", directory / "notes"}) == 2
+    assert load_chain([directory / "mine"])[0].path == base
+    assert Cli([])("backup", "check", str(directory)).json()["moment"] == newest["moment"]
 
 
-def test_a_folder_ends_its_chains_outlasts_an_emptied_cluster_and_hides_no_damage(
-    lone: ClusterHarness, tmp_path: Path
+def test_backup_directory_limits_chains_keeps_data_after_an_empty_backup_and_reports_corruption(
+    single_node: ClusterHarness, tmp_path: Path
 ) -> None:
-    cli = Cli(lone.endpoints)
-    folder = tmp_path / "backups"
+    cli = Cli(single_node.endpoints)
+    directory = tmp_path / "backups"
     cli("put", "k", "v")
-    folder.mkdir()
-    with BackupWriter(folder / "before the restore", BackupHeader("old", 1, "another cluster")) as writer:
+    directory.mkdir()
+    with BackupWriter(directory / "before the restore", BackupHeader("old", 1, "another cluster")) as writer:
         writer.finish()
-    assert cli("backup", str(tmp_path / "mixed"), "--since", str(folder)).code == 2
-    made = [cli("backup", "--to", str(folder), "--since", str(folder), "--keep", "2").json() for _ in range(4)]
-    assert [("since" in one, len(one["removed"])) for one in made] == [(False, 0), (True, 0), (False, 0), (True, 2)]
+    assert cli("backup", str(tmp_path / "mixed"), "--since", str(directory)).code == 2
+    reports = [cli("backup", "--to", str(directory), "--since", str(directory), "--keep", "2").json() for _ in range(4)]
+    assert [("since" in report, len(report["removed"])) for report in reports] == [
+        (False, 0),
+        (True, 0),
+        (False, 0),
+        (True, 2),
+    ]
 
     cli("delete", "k")
-    empty = cli("backup", "--to", str(folder), "--keep", "1").json()
+    empty = cli("backup", "--to", str(directory), "--keep", "1").json()
     assert empty["removed"] == []
-    assert "has no keys" in cli("restore", str(folder)).err
+    assert "has no keys" in cli("restore", str(directory)).err
 
     Path(empty["file"]).write_bytes(b"")
-    assert cli("restore", str(folder)).code == 9
-    Path(made[2]["file"]).unlink()
-    assert cli("backup", "check", made[3]["file"]).json()["restorable"] is False
+    assert cli("restore", str(directory)).code == 9
+    Path(reports[2]["file"]).unlink()
+    assert cli("backup", "check", reports[3]["file"]).json()["restorable"] is False
 
 
-def test_a_writer_clears_away_what_a_killed_one_left_but_not_what_another_writes(tmp_path: Path) -> None:
+def test_writer_removes_the_partial_file_of_a_killed_writer_but_not_of_a_running_one(tmp_path: Path) -> None:
     path = tmp_path / "backup[1]"
     with BackupWriter(path, BackupHeader("first", 1)) as first:
         first.add(SnapshotEntry(b"k", 1, os.urandom(1 << 20)))
@@ -252,7 +270,7 @@ def test_a_writer_clears_away_what_a_killed_one_left_but_not_what_another_writes
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_backup_has_only_what_its_token_may_see_and_says_so(tmp_path: Path) -> None:
+def test_backup_has_only_what_its_token_may_read_and_warns_about_the_rest(tmp_path: Path) -> None:
     root = tmp_path / "root"
     reader = str(tmp_path / "reader")
     file = tmp_path / "backup"
@@ -262,5 +280,5 @@ def test_a_backup_has_only_what_its_token_may_see_and_says_so(tmp_path: Path) ->
         cli("token", "create", "reader", "--allow", "read", "--out", reader)
         cli("put", "k", "v")
         assert "lacks tokens" in cli("backup", str(file), "--token-file", reader).err
-    assert [one.key for one in chain_entries([Backup(file)])] == [b"k"]
+    assert [entry.key for entry in chain_entries([Backup(file)])] == [b"k"]
     assert file.stat().st_mode & 0o777 == 0o600

@@ -1,4 +1,4 @@
-"""`kvstore check` on the folders of real nodes: it names the damage, changes nothing, and its advice mends them."""
+"""`kvstore check` on real data directories: it reports corruption, changes nothing, and its advice repairs a node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.retrying import until_it_passes
 VALUES = {f"key-{number:02}": b"value-%02d" % number * 20 for number in range(30)}
 DATABASE = "kvstore.db"
 LOG = "kvstore.db-wal"
-Harm = Callable[[Path], object]
+Corruption = Callable[[Path], object]
 
 
 def fill(cluster: ClusterHarness) -> None:
@@ -31,36 +31,40 @@ def fill(cluster: ClusterHarness) -> None:
             until_ok(partial(client.put, key, value, w="all"))
 
 
-def check(folder: Path, *endpoints: str) -> Any:
+def check(directory: Path, *endpoints: str) -> Any:
+    """Run `kvstore check`, assert that it changed no file, and return its report."""
+
     def content() -> dict[Path, bytes]:
-        return {file: file.read_bytes() for file in folder.iterdir() if file.is_file()}
+        return {file: file.read_bytes() for file in directory.iterdir() if file.is_file()}
 
     before = content()
-    ended = Cli(endpoints)("check", str(folder))
+    result = Cli(endpoints)("check", str(directory))
     assert content() == before
-    assert ended.out, ended.err
-    assert ended.code == (9 if ended.json()["findings"] else 0)
-    return ended.json()
+    assert result.out, result.err
+    assert result.code == (9 if result.json()["findings"] else 0)
+    return result.json()
 
 
-def flip(name: str, text: bytes) -> Harm:
-    def harm(folder: Path) -> None:
-        (folder / name).write_bytes((folder / name).read_bytes().replace(text, bytes([text[0] ^ 1]) + text[1:]))
+def flip_bit(name: str, text: bytes) -> Corruption:
+    """Return a function that flips one bit in every occurrence of `text` in the named file."""
 
-    return harm
+    def corrupt(directory: Path) -> None:
+        (directory / name).write_bytes((directory / name).read_bytes().replace(text, bytes([text[0] ^ 1]) + text[1:]))
+
+    return corrupt
 
 
-def sql(statement: str) -> Harm:
-    def harm(folder: Path) -> None:
-        with closing(sqlite3.connect(folder / DATABASE, isolation_level=None)) as connection:
+def run_sql(statement: str) -> Corruption:
+    def corrupt(directory: Path) -> None:
+        with closing(sqlite3.connect(directory / DATABASE, isolation_level=None)) as connection:
             connection.execute(statement)
 
-    return harm
+    return corrupt
 
 
 @pytest.fixture(scope="module")
-def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
-    """A cluster of one that runs, with copies of its folder as it was when `killed` and when `stopped`."""
+def single_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
+    """Run a single node, with copies of its data directory after a crash (`killed`) and a shutdown (`stopped`)."""
     with ClusterHarness(tmp_path_factory.mktemp("alone"), 1) as cluster:
         fill(cluster)
         for name, end in (("killed", cluster.kill), ("stopped", cluster.terminate)):
@@ -71,63 +75,69 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
 
 
 @pytest.mark.parametrize(
-    ("ended", "harm", "part"),
+    ("state", "corrupt", "part"),
     [
-        ("killed", lambda folder: None, None),
-        ("killed", lambda folder: (folder / "kvstore.db-shm").unlink(), None),
-        ("killed", flip(LOG, VALUES["key-07"]), "log"),
-        ("killed", lambda folder: os.truncate(folder / LOG, 50_000), "log"),
-        ("killed", lambda folder: (folder / DATABASE).unlink(), "file"),
-        ("stopped", lambda folder: os.truncate(folder / DATABASE, 20_000), "file"),
-        ("stopped", flip(DATABASE, b"SQLite format"), "header"),
-        ("stopped", sql("UPDATE records SET place = 1 WHERE rowid = 7"), "index"),
-        ("stopped", sql("DELETE FROM records WHERE rowid = 7"), "row"),
-        ("stopped", sql("UPDATE facts SET checksum = 1 WHERE name = 'member'"), "facts"),
-        ("stopped", sql("INSERT INTO state_journal VALUES (99, x'00')"), "journal"),
+        ("killed", lambda directory: None, None),
+        ("killed", lambda directory: (directory / "kvstore.db-shm").unlink(), None),
+        ("killed", flip_bit(LOG, VALUES["key-07"]), "log"),
+        ("killed", lambda directory: os.truncate(directory / LOG, 50_000), "log"),
+        ("killed", lambda directory: (directory / DATABASE).unlink(), "file"),
+        ("stopped", lambda directory: os.truncate(directory / DATABASE, 20_000), "file"),
+        ("stopped", flip_bit(DATABASE, b"SQLite format"), "header"),
+        ("stopped", run_sql("UPDATE records SET place = 1 WHERE rowid = 7"), "index"),
+        ("stopped", run_sql("DELETE FROM records WHERE rowid = 7"), "row"),
+        ("stopped", run_sql("UPDATE facts SET checksum = 1 WHERE name = 'member'"), "facts"),
+        ("stopped", run_sql("INSERT INTO state_journal VALUES (99, x'00')"), "journal"),
     ],
 )
-def test_damage_is_named(alone: ClusterHarness, tmp_path: Path, ended: str, harm: Harm, part: str | None) -> None:
-    folder = shutil.copytree(alone.directory / ended, tmp_path / "a ?#% folder")
-    harm(folder)
-    report = check(folder)
-    assert next((one["part"] for one in report["findings"]), None) == part
+def test_report_names_the_corrupt_part(
+    single_node: ClusterHarness, tmp_path: Path, state: str, corrupt: Corruption, part: str | None
+) -> None:
+    directory = shutil.copytree(single_node.directory / state, tmp_path / "a ?#% directory")
+    corrupt(directory)
+    report = check(directory)
+    assert next((finding["part"] for finding in report["findings"]), None) == part
     assert ("kvstore restore FILE" in str(report["steps"])) == (part is not None)
 
 
-def test_what_is_no_stopped_nodes_folder_is_refused(alone: ClusterHarness, tmp_path: Path) -> None:
+def test_path_that_is_not_the_data_directory_of_a_stopped_node_is_rejected(
+    single_node: ClusterHarness, tmp_path: Path
+) -> None:
     cli = Cli(())
     cli("--file", str(tmp_path / "app.db"), "put", "key", "value")
-    for path, words in (
-        (alone.data("n1"), f"process {alone.pid('n1')}"),
-        (alone.directory, f"kvstore check {alone.data('n1')}"),
+    for path, message in (
+        (single_node.data("n1"), f"process {single_node.pid('n1')}"),
+        (single_node.directory, f"kvstore check {single_node.data('n1')}"),
         (tmp_path / "app.db", "embedded"),
         (tmp_path, "not a node's data directory"),
     ):
-        ended = cli("check", str(path))
-        assert (ended.code, words in ended.err) == (2, True), ended.err
+        result = cli("check", str(path))
+        assert (result.code, message in result.err) == (2, True), result.err
 
 
-def test_the_others_are_asked_and_the_advice_mends(cluster3: ClusterHarness, alone: ClusterHarness) -> None:
+def test_check_consults_the_other_replicas_and_its_advice_repairs_the_node(
+    cluster3: ClusterHarness, single_node: ClusterHarness
+) -> None:
     fill(cluster3)
     cluster3.terminate("n3")
-    folder = cluster3.data("n3")
-    flip(DATABASE, VALUES["key-07"])(folder)
+    directory = cluster3.data("n3")
+    flip_bit(DATABASE, VALUES["key-07"])(directory)
     with closing(Client(cluster3.http_address("n1"))) as client:
         version = until_ok(lambda: client.get("key-07")).version
 
-        def ask_the_others() -> None:
-            report = check(folder)
+        def check_against_replicas() -> None:
+            report = check(directory)
             assert report["keys"] == [{"key": "key-07", "replicas": {"n1": version, "n2": version}}]
             assert report["remedy"] == "start"
-            shown = Cli(alone.endpoints)("check", str(folder), "-o", "table").out.decode()
-            assert "another cluster" in shown
-            assert "key-07  n1: not asked, n2: not asked" in shown
+            table = Cli(single_node.endpoints)("check", str(directory), "-o", "table").out.decode()
+            assert "another cluster" in table
+            assert "key-07  n1: not asked, n2: not asked" in table
 
-        until_it_passes(ask_the_others)
+        until_it_passes(check_against_replicas)
 
-        flip(DATABASE, b"key-08")(folder)
-        flip("reserve", bytes(4_096))(folder)
-        reserve, *_, set_aside, start, _wait = check(folder, cluster3.url("n1"))["steps"]
+        flip_bit(DATABASE, b"key-08")(directory)
+        flip_bit("reserve", bytes(4_096))(directory)
+        reserve, *_, set_aside, start, _wait = check(directory, cluster3.url("n1"))["steps"]
         assert "reserve" in reserve["command"]
         for step in (reserve, set_aside):
             subprocess.run(["/bin/sh", "-c", step["command"]], check=True)
@@ -135,5 +145,5 @@ def test_the_others_are_asked_and_the_advice_mends(cluster3: ClusterHarness, alo
         cluster3.restart("n3")
         wait_until(lambda: all(len(set(client.replica_versions(key))) == 1 for key in VALUES), "n3 to have every key")
     cluster3.terminate("n3")
-    assert check(folder)["state"] == "sound"
+    assert check(directory)["state"] == "sound"
     cluster3.restart("n3")

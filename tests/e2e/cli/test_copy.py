@@ -1,4 +1,4 @@
-"""`kvstore copy` ends with a target that is like its source, or says that it is not."""
+"""`kvstore copy` makes the target equal to the source, or reports the differences."""
 
 from __future__ import annotations
 
@@ -26,12 +26,6 @@ def cli(tmp_path: Path) -> Cli:
     return Cli([], {"XDG_STATE_HOME": str(tmp_path / "state")})
 
 
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    with EtcdCluster(tmp_path_factory.mktemp("etcd")) as cluster:
-        yield cluster
-
-
 @pytest.fixture
 def files(tmp_path: Path) -> tuple[str, str]:
     return f"file:{tmp_path}/old.db", f"file:{tmp_path}/new.db"
@@ -40,19 +34,22 @@ def files(tmp_path: Path) -> tuple[str, str]:
 def write(address: str, *operations: Put | Delete) -> None:
     with kvstore.connect(address, timeout=60) as client:
         for first in range(0, len(operations), 1000):
-            assert all(isinstance(one, kvstore.Written) for one in client.batch(operations[first : first + 1000]))
+            assert all(isinstance(result, kvstore.Written) for result in client.batch(operations[first : first + 1000]))
 
 
-def held(address: str, prefix: str = "") -> dict[str, object]:
-    """With times to live in hours."""
+def contents(address: str, prefix: str = "") -> dict[str, object]:
+    """Return the value, the content type and the TTL in hours of each key."""
     with kvstore.connect(address, timeout=60) as client:
         entries = client.list(prefix, values=True)
-        return {one.key: (one.value, one.content_type, round((one.expires_in or 0) / 3600)) for one in entries}
+        return {
+            entry.key: (entry.value, entry.content_type, round((entry.expires_in or 0) / 3600)) for entry in entries
+        }
 
 
 @contextmanager
-def following(cli: Cli, *words: str) -> Iterator[subprocess.Popen[bytes]]:
-    with cli.started("copy", *words, "--follow") as copy:
+def following(cli: Cli, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run `kvstore copy --follow`, and yield the process once it has caught up."""
+    with cli.started("copy", *arguments, "--follow") as copy:
         try:
             assert any(line.startswith(b"caught up") for line in copy.stderr)
             yield copy
@@ -61,38 +58,43 @@ def following(cli: Cli, *words: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def finish(copy: subprocess.Popen[bytes]) -> str:
+    """Stop a running or paused `kvstore copy --follow`, assert that it succeeded, and return its stderr."""
     copy.terminate()
     copy.send_signal(signal.SIGCONT)
-    said = copy.communicate(timeout=120)[1].decode()
-    assert copy.returncode == 0, said
-    return said
+    stderr = copy.communicate(timeout=120)[1].decode()
+    assert copy.returncode == 0, stderr
+    return stderr
 
 
-def test_keys_go_through_clusters_and_backups_unchanged(
+def test_keys_pass_through_files_clusters_and_backups_unchanged(
     cli: Cli, files: tuple[str, str], cluster3: ClusterHarness, tmp_path: Path
 ) -> None:
     (old, new) = files
     nodes = ",".join(cluster3.endpoints)
-    odd = [Put("a/é ?%", b"", content_type="text/x"), Put("a/😀", b"\xff", ttl=7200), Put("a/large", bytes(1 << 20))]
-    write(old, *odd, Put("b", "outside"), *(Put(f"a/{number}", str(number)) for number in range(1100)))
+    unusual = [
+        Put("a/é ?%", b"", content_type="text/x"),
+        Put("a/😀", b"\xff", ttl=7200),
+        Put("a/large", bytes(1 << 20)),
+    ]
+    write(old, *unusual, Put("b", "outside"), *(Put(f"a/{number}", str(number)) for number in range(1100)))
     first, second, third = (f"{tmp_path}/{name}" for name in ("1.kvb", "2", "3.kvbackup"))
-    for way in (
+    for arguments in (
         (old, first),
         (first, nodes),
         (nodes, f"backup:{second}", "--prefix=a/"),
         (second, third),
         (third, new),
     ):
-        ended = cli("copy", *way)
-        assert ended.code == 0, ended.err
-    assert held(new) == held(old, "a/")
+        result = cli("copy", *arguments)
+        assert result.code == 0, result.err
+    assert contents(new) == contents(old, "a/")
     assert cli("copy", old, nodes).json()["written"] == 0
-    with ClusterHarness(tmp_path / "lone", 1, replicas=1) as lone:
-        assert cli("restore", first, "--endpoints", lone.endpoints[0]).code == 0
-        assert held(lone.endpoints[0]) == held(old)
+    with ClusterHarness(tmp_path / "lone", 1, replicas=1) as single_node:
+        assert cli("restore", first, "--endpoints", single_node.endpoints[0]).code == 0
+        assert contents(single_node.endpoints[0]) == contents(old)
 
 
-def test_a_resumed_copy_deletes_what_it_brought_and_nothing_else(cli: Cli, files: tuple[str, str]) -> None:
+def test_resumed_copy_deletes_only_the_keys_that_it_copied(cli: Cli, files: tuple[str, str]) -> None:
     old, new = files
     write(old, *(Put(key, "1") for key in ("same", "changed", "deleted", "taken over")))
     write(new, Put("own", "1"))
@@ -103,9 +105,9 @@ def test_a_resumed_copy_deletes_what_it_brought_and_nothing_else(cli: Cli, files
     assert cli("copy", old, new).json().items() >= {"written": 1, "deleted": 1, "kept": 2}.items()
     write(old, Delete("same"))
     assert cli("copy", old, new).code == 0
-    assert held(new).keys() == {"same", "changed", "taken over", "own"}
+    assert contents(new).keys() == {"same", "changed", "taken over", "own"}
     assert cli("copy", old, new, "--delete").code == 0
-    assert held(new) == held(old)
+    assert contents(new) == contents(old)
 
 
 @pytest.fixture
@@ -120,52 +122,52 @@ def checkpoint(cli: Cli, files: tuple[str, str], tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("header", [b"", b"KVCOPYCP0000001\n"], ids=["unnumbered", "version 1"])
-def test_a_copy_resumes_from_the_checkpoint_of_an_earlier_release(
+def test_copy_resumes_from_the_checkpoint_of_an_earlier_release(
     cli: Cli, files: tuple[str, str], checkpoint: Path, header: bytes
 ) -> None:
     gone = bytes.fromhex("c9ac6f6c027f6833")
     assert checkpoint.read_bytes().startswith(b"KVCOPYCP0000001\n" + gone)
     checkpoint.write_bytes(header + gone + b"cut")
     assert cli("copy", *files).code == 0
-    assert held(files[1]).keys() == {"later"}
+    assert contents(files[1]).keys() == {"later"}
 
 
-def test_a_newer_checkpoint_is_refused_and_left_alone(cli: Cli, files: tuple[str, str], checkpoint: Path) -> None:
+def test_newer_checkpoint_is_rejected_and_left_unchanged(cli: Cli, files: tuple[str, str], checkpoint: Path) -> None:
     checkpoint.write_bytes(newer := b"KVCOPYCP0000002\nodd")
-    ended = cli("copy", *files)
-    assert (ended.code, f"{checkpoint} has format version 2" in ended.err) == (1, True), ended.err
-    assert (checkpoint.read_bytes(), held(files[1]).keys()) == (newer, {"gone"})
+    result = cli("copy", *files)
+    assert (result.code, f"{checkpoint} has format version 2" in result.err) == (1, True), result.err
+    assert (checkpoint.read_bytes(), contents(files[1]).keys()) == (newer, {"gone"})
 
 
-def test_a_check_names_each_kind_of_difference(cli: Cli, files: tuple[str, str]) -> None:
+def test_check_reports_each_kind_of_difference(cli: Cli, files: tuple[str, str]) -> None:
     old, new = files
     write(old, *(Put(key, b"1") for key in "abcde"))
     write(
         new, Put("b", b"2"), Put("c", b"1", content_type="x/y"), Put("d", b"1", ttl=900), Put("e", b"1"), Put("f", b"")
     )
-    before = held(new)
-    ended = cli("copy", old, new, "--check")
-    assert (ended.code, [*ended.json()["problems"]], held(new)) == (9, [*"abcdf"], before)
+    before = contents(new)
+    result = cli("copy", old, new, "--check")
+    assert (result.code, [*result.json()["problems"]], contents(new)) == (9, [*"abcdf"], before)
 
 
-def test_slips_are_refused_and_make_no_file(
+def test_invalid_arguments_are_rejected_and_create_no_file(
     cli: Cli, files: tuple[str, str], cluster3: ClusterHarness, tmp_path: Path
 ) -> None:
     old, new = files
     write(old, Put("a", "1"))
-    for words, why in (
+    for arguments, message in (
         ((f"{tmp_path}/new-typo.db", new), "does not exist"),
         ((old, new, "--check"), "does not exist"),
         ((old, f"{tmp_path}/./old.db"), "are the same"),
         (cluster3.endpoints[:2], "are the same"),
         ((old, f"{tmp_path}/new.kvb", "--follow"), "--follow cannot be used with a backup"),
     ):
-        ended = cli("copy", *words)
-        assert (ended.code, why in ended.err) == (2, True)
+        result = cli("copy", *arguments)
+        assert (result.code, message in result.err) == (2, True)
     assert not [*tmp_path.glob("new*")]
 
 
-def test_a_side_has_its_own_token_and_what_it_refuses_is_named(
+def test_source_and_target_have_separate_tokens_and_rejected_keys_are_reported(
     cli: Cli, files: tuple[str, str], tmp_path: Path
 ) -> None:
     old = files[0]
@@ -173,28 +175,28 @@ def test_a_side_has_its_own_token_and_what_it_refuses_is_named(
     token.write_text(os.urandom(24).hex())
     write(old, Put("fits", "1"), Put("large", bytes(5000)))
     flags = ["--root-token-file", str(token), "--value-bytes-max", "4096"]
-    with ClusterHarness(tmp_path / "lone", 1, replicas=1, flags=flags) as lone:
-        assert cli("copy", old, *lone.endpoints, "--from-token-file", str(token)).code == 7
-        ended = cli("copy", old, *lone.endpoints, "--to-token-file", str(token), KVSTORE_TOKEN="another")
-    assert (ended.code, ended.json()["written"]) == (9, 1)
-    assert "refuses 'large'" in ended.err
+    with ClusterHarness(tmp_path / "lone", 1, replicas=1, flags=flags) as single_node:
+        assert cli("copy", old, *single_node.endpoints, "--from-token-file", str(token)).code == 7
+        result = cli("copy", old, *single_node.endpoints, "--to-token-file", str(token), KVSTORE_TOKEN="another")
+    assert (result.code, result.json()["written"]) == (9, 1)
+    assert "refuses 'large'" in result.err
 
 
 @pytest.mark.parametrize("changes", [300, CHANGES_KEPT + 1])
-def test_what_a_follower_has_not_heard_of_arrives(cli: Cli, files: tuple[str, str], changes: int) -> None:
+def test_follow_copies_the_changes_that_it_missed_while_paused(cli: Cli, files: tuple[str, str], changes: int) -> None:
     old, new = files
     write(old, Put("deleted", "1"))
     with following(cli, old, new) as copy:
         with closing(sqlite3.connect(old.removeprefix("file:"), timeout=60)) as file:
-            file.execute("BEGIN EXCLUSIVE")  # stopped in the middle of a read, it would keep all writers out
+            file.execute("BEGIN EXCLUSIVE")  # if the copy were paused inside a read, it would block all writers
             copy.send_signal(signal.SIGSTOP)
             os.waitpid(copy.pid, os.WUNTRACED)
         write(old, Delete("deleted"), *(Put(str(number % 300), str(number)) for number in range(changes)))
         assert ("comparing every key" in finish(copy)) == (changes > CHANGES_KEPT)
-    assert held(new) == held(old)
+    assert contents(new) == contents(old)
 
 
-def test_a_move_away_from_a_full_etcd_ends(cli: Cli, files: tuple[str, str], tmp_path: Path) -> None:
+def test_migration_from_a_full_etcd_finishes(cli: Cli, files: tuple[str, str], tmp_path: Path) -> None:
     with EtcdCluster(tmp_path / "etcd", 1, ["--quota-backend-bytes=300000"]) as full:
         with following(cli, full.address, files[1]) as copy:
             with (
@@ -204,27 +206,27 @@ def test_a_move_away_from_a_full_etcd_ends(cli: Cli, files: tuple[str, str], tmp
                 for number in itertools.count():
                     client.put(str(number), bytes(100_000))
             assert "comparing every key" in finish(copy)
-        assert held(files[1]) == held(full.address) != {}
+        assert contents(files[1]) == contents(full.address) != {}
 
 
-def test_a_move_to_etcd_and_back_outlasts_a_death_on_each_side(
+def test_migration_to_etcd_and_back_survives_a_node_failure_on_each_side(
     cli: Cli, cluster3: ClusterHarness, etcd: EtcdCluster
 ) -> None:
-    ours = ",".join(cluster3.endpoints)
-    write(ours, *(Put(f"m/{number}", b"\xff", ttl=7200, content_type="x/y") for number in range(20)))
-    with following(cli, ours, etcd.address, "--prefix=m/") as copy:
+    nodes = ",".join(cluster3.endpoints)
+    write(nodes, *(Put(f"m/{number}", b"\xff", ttl=7200, content_type="x/y") for number in range(20)))
+    with following(cli, nodes, etcd.address, "--prefix=m/") as copy:
         cluster3.kill("n1")
         etcd.kill(0)
-        with kvstore.connect(ours, timeout=60) as client:
+        with kvstore.connect(nodes, timeout=60) as client:
             client.delete("m/0")
-        wait_until(lambda: "m/0" not in held(etcd.address), "the deletion follows")
+        wait_until(lambda: "m/0" not in contents(etcd.address), "the deletion to be copied")
         copy.send_signal(signal.SIGSTOP)
-        write(ours, Delete("m/1"), *(Put(f"m/{number}", "there") for number in range(10, 300)))
+        write(nodes, Delete("m/1"), *(Put(f"m/{number}", "there") for number in range(10, 300)))
         finish(copy)
-    assert held(etcd.address) == held(ours, "m/")
-    with following(cli, etcd.address, ours, "--prefix=m/") as copy:
+    assert contents(etcd.address) == contents(nodes, "m/")
+    with following(cli, etcd.address, nodes, "--prefix=m/") as copy:
         copy.send_signal(signal.SIGSTOP)
         write(etcd.address, Delete("m/2"), *(Put(f"m/{number}", "back") for number in range(10, 300)))
         assert "comparing every key" not in finish(copy)
-    assert held(etcd.address) == held(ours, "m/")
+    assert contents(etcd.address) == contents(nodes, "m/")
     cluster3.restart("n1")

@@ -1,4 +1,4 @@
-"""`kvstore demo` as a person runs it: all is seen, or it says what was not; nothing is left, however it ends."""
+"""`kvstore demo` confirms all its claims or names the unconfirmed ones, and always cleans up after itself."""
 
 from __future__ import annotations
 
@@ -19,58 +19,58 @@ from kvstore.tools.local.node_process import NodePlan, NodeProcess
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import is_running, wait_until
 
-A_MINUTE_S = 60.0
-PATIENCE_S = 150.0
-"""On a machine that is busy with others."""
+DURATION_MAX_S = 60.0
+EXIT_TIMEOUT_S = 150.0
+"""How long to wait for the demo to exit. The value allows for a busy machine."""
 
 
 class Demo:
-    """One run, in a folder of its own for what is temporary."""
+    """One run of `kvstore demo`, with its own temporary directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self._cli = Cli([])
         self.process: subprocess.Popen[bytes]
-        self.told = ""
+        self.stdout = ""
 
     def start(self, *arguments: str) -> None:
-        """Starts it and does not wait."""
-        self.process = self._cli.started("demo", *arguments, TMPDIR=str(self.folder))
+        """Start the demo in the background."""
+        self.process = self._cli.started("demo", *arguments, TMPDIR=str(self.directory))
 
     def wait_for(self, text: str) -> None:
-        """Reads what it tells until a line has this text."""
+        """Read the demo's stdout until a line contains the text."""
         assert self.process.stdout is not None
         for line in self.process.stdout:
-            self.told += line.decode()
+            self.stdout += line.decode()
             if text in line.decode():
                 return
-        raise AssertionError(f"it ended before it told {text!r}:\n{self.told}")
+        raise AssertionError(f"the demo exited before it printed {text!r}:\n{self.stdout}")
 
-    def end(self) -> tuple[int, str]:
-        """Waits for its end: the exit code, and all that it wrote to stderr."""
-        out, err = self.process.communicate(timeout=PATIENCE_S)
-        self.told += out.decode()
+    def wait(self) -> tuple[int, str]:
+        """Wait for the demo to exit, and return its exit code and stderr."""
+        out, err = self.process.communicate(timeout=EXIT_TIMEOUT_S)
+        self.stdout += out.decode()
         return self.process.returncode, err.decode()
 
     def processes(self) -> list[int]:
-        """Those that run below our folder: nodes, and the lock holder once it is there."""
+        """Return the pids of the demo's child processes: the nodes, and the lock holder once it has started."""
         found = []
         for entry in Path("/proc").iterdir():
             if entry.name.isdigit() and is_running(int(entry.name)) and int(entry.name) != self.process.pid:
                 try:
-                    words = (entry / "cmdline").read_bytes() + (entry / "environ").read_bytes()
+                    command_and_environment = (entry / "cmdline").read_bytes() + (entry / "environ").read_bytes()
                 except OSError:
                     continue
-                if str(self.folder).encode() in words:
+                if str(self.directory).encode() in command_and_environment:
                     found.append(int(entry.name))
         return found
 
-    def leaves_nothing(self) -> bool:
-        """Whether neither a process nor a file is left."""
-        return not self.processes() and not list(self.folder.iterdir())
+    def has_cleaned_up(self) -> bool:
+        """Return whether no process and no file of the demo is left."""
+        return not self.processes() and not list(self.directory.iterdir())
 
     def close(self) -> None:
-        """Leaves nothing behind, however the test went."""
+        """Kill the demo if it is still running."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.communicate()
@@ -83,24 +83,24 @@ def demo(tmp_path: Path) -> Iterator[Demo]:
     demo.close()
 
 
-def test_everything_is_seen_within_a_minute_and_nothing_is_left(demo: Demo) -> None:
-    began = time.monotonic()
-    is_quiet = os.getloadavg()[0] < (os.cpu_count() or 1)
+def test_demo_confirms_every_claim_within_a_minute_and_cleans_up(demo: Demo) -> None:
+    start_s = time.monotonic()
+    is_machine_idle = os.getloadavg()[0] < (os.cpu_count() or 1)
     demo.start()
-    code, err = demo.end()
-    assert code == 0, demo.told + err
-    assert time.monotonic() - began < A_MINUTE_S or not is_quiet
+    code, err = demo.wait()
+    assert code == 0, demo.stdout + err
+    assert time.monotonic() - start_s < DURATION_MAX_S or not is_machine_idle
     assert [line for line in err.splitlines() if not line.startswith("waiting for n")] == []
-    lines = demo.told.splitlines()
+    lines = demo.stdout.splitlines()
     for claim in CLAIMS.values():
         assert f"ok  {claim}" in lines
     assert lines[-1].startswith(f"All {len(CLAIMS)} claims were confirmed in ")
-    assert "412 fenced" in demo.told
-    assert "needed=2, got=1" in demo.told
-    assert demo.leaves_nothing()
+    assert "412 fenced" in demo.stdout
+    assert "needed=2, got=1" in demo.stdout
+    assert demo.has_cleaned_up()
 
 
-def test_nodes_that_are_killed_from_outside_are_missed(demo: Demo) -> None:
+def test_demo_fails_when_its_nodes_are_killed_from_outside(demo: Demo) -> None:
     demo.start("-o", "json")
     err = io.StringIO()
     assert demo.process.stderr is not None
@@ -112,41 +112,41 @@ def test_nodes_that_are_killed_from_outside_are_missed(demo: Demo) -> None:
     assert len(nodes) == 3
     for pid in nodes:
         os.kill(pid, signal.SIGKILL)
-    code, rest = demo.end()
+    code, rest = demo.wait()
     err.write(rest)
     assert code == 9, err.getvalue()
     assert "cannot continue" in err.getvalue()
-    verdict = json.loads(demo.told)
+    verdict = json.loads(demo.stdout)
     assert verdict["all_seen"] is False
-    seen = {claim["name"] for claim in verdict["claims"] if claim["seen"]}
-    assert {"cluster", "strong", "weak", "eventual"} <= seen
-    assert not seen & {"node-lost", "refused", "healed", "converged", "fenced"}
-    assert demo.leaves_nothing()
+    confirmed = {claim["name"] for claim in verdict["claims"] if claim["seen"]}
+    assert {"cluster", "strong", "weak", "eventual"} <= confirmed
+    assert not confirmed & {"node-lost", "refused", "healed", "converged", "fenced"}
+    assert demo.has_cleaned_up()
 
 
-def test_it_can_be_ended_and_leaves_nothing(demo: Demo) -> None:
+def test_interrupted_demo_cleans_up(demo: Demo) -> None:
     demo.start()
     demo.wait_for("4. A node crashes")
     demo.process.send_signal(signal.SIGINT)
-    ended, err = demo.end()
-    assert ended == 130, err
+    code, err = demo.wait()
+    assert code == 130, err
     assert "Traceback" not in err
-    assert demo.leaves_nothing()
+    assert demo.has_cleaned_up()
 
 
-def test_the_folder_is_kept_if_wished(demo: Demo) -> None:
+def test_keep_option_keeps_the_data_directories(demo: Demo) -> None:
     demo.start("--keep")
     demo.wait_for("2. Each request")
     demo.process.send_signal(signal.SIGTERM)
-    code, err = demo.end()
+    code, err = demo.wait()
     assert code == 143
-    (folder,) = demo.folder.iterdir()
-    assert f"the nodes' data directories and logs are in {folder}" in err
-    assert {path.name for path in folder.iterdir()} == {"n1", "n2", "n3"}
+    (directory,) = demo.directory.iterdir()
+    assert f"the nodes' data directories and logs are in {directory}" in err
+    assert {path.name for path in directory.iterdir()} == {"n1", "n2", "n3"}
     assert not demo.processes()
 
 
-async def test_a_paused_process_is_recognised_without_waitid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_paused_process_is_recognised_without_waitid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Python before 3.13 has no os.waitid on macOS."""
     process = NodeProcess(NodePlan("sleeper", "", 0, tmp_path, ["sleep", "600"], os.environ))
     await process.start()

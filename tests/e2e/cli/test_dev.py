@@ -1,4 +1,4 @@
-"""`kvstore dev` as a person sees it: it comes up, keeps its nodes alive, and takes them along when it ends."""
+"""`kvstore dev` starts a local cluster, restarts nodes that die, and stops the nodes when it exits."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from tests.support.cluster_harness import is_running, wait_until
 from tests.support.dev_runner import Dev
 
 
-def all_gone(pids: list[int]) -> bool:
+def have_exited(pids: list[int]) -> bool:
     return not any(map(is_running, pids))
 
 
-def test_dev_comes_up_says_how_to_talk_to_it_and_keeps_its_data(dev: Dev) -> None:
+def test_dev_starts_prints_usage_examples_and_keeps_data_across_restarts(dev: Dev) -> None:
     dev.start()
     nodes = dev.nodes()
     assert [node["http"] for node in nodes.values()] == [f"http://127.0.0.1:{dev.base_port + i}" for i in range(3)]
     assert [node["peer"] for node in nodes.values()] == [f"127.0.0.1:{dev.base_port + 100 + i}" for i in range(3)]
     assert [Path(node["data"]) for node in nodes.values()] == [dev.directory / name for name in ("n1", "n2", "n3")]
-    wait_until(lambda: dev.out.read_text().count("curl") == 3, "three curls")
+    wait_until(lambda: dev.out.read_text().count("curl") == 3, "three curl examples")
     for node in nodes.values():
         single = Cli([node["http"]])
         assert single("put", f"via/{node['name']}", node["name"]).code == 0
@@ -37,7 +37,7 @@ def test_dev_comes_up_says_how_to_talk_to_it_and_keeps_its_data(dev: Dev) -> Non
     assert f"`kvstore status --endpoints {ports}` shows the members" in dev.out.read_text()
 
     assert dev.end(signal.SIGINT) == 0, dev.err.read_text()
-    assert all_gone(pids)
+    assert have_exited(pids)
     assert not (dev.directory / "cluster.json").exists()
 
     dev.start()
@@ -45,35 +45,35 @@ def test_dev_comes_up_says_how_to_talk_to_it_and_keeps_its_data(dev: Dev) -> Non
     assert {row["key"]: row["value"] for row in keys} == {f"via/{name}": name for name in ("n1", "n2", "n3")}
 
 
-def test_a_killed_node_is_told_and_started_again_and_a_paused_one_keeps_nobody_from_ending(dev: Dev) -> None:
+def test_killed_node_is_restarted_and_a_paused_node_does_not_block_shutdown(dev: Dev) -> None:
     dev.start("--restart-after", "200ms")
     before = dev.nodes()
     os.kill(before["n2"]["pid"], signal.SIGKILL)
     wait_until(lambda: dev.nodes()["n2"]["pid"] not in {before["n2"]["pid"], None}, "a new pid of n2")
-    said = dev.err.read_text()
-    assert f"n2 (pid {before['n2']['pid']}) died: killed by SIGKILL" in said
-    assert "restarting n2 in 0.2 s" in said
+    stderr = dev.err.read_text()
+    assert f"n2 (pid {before['n2']['pid']}) died: killed by SIGKILL" in stderr
+    assert "restarting n2 in 0.2 s" in stderr
     only_n2 = Cli([before["n2"]["http"]])
     wait_until(lambda: only_n2("put", "back", "yes").code == 0, "n2 to take writes again")
     after = dev.nodes()
     assert (after["n1"], after["n3"]) == (before["n1"], before["n3"])
     os.kill(after["n3"]["pid"], signal.SIGSTOP)
     assert dev.end(signal.SIGTERM) == 0
-    assert all_gone([node["pid"] for node in after.values()])
+    assert have_exited([node["pid"] for node in after.values()])
 
 
-def test_never_leaves_the_dead_alone_and_the_others_die_with_a_dev_that_is_killed(dev: Dev) -> None:
+def test_restart_never_leaves_a_node_down_and_all_nodes_die_when_dev_is_killed(dev: Dev) -> None:
     dev.start("--restart-after", "never")
     pids = [node["pid"] for node in dev.nodes().values()]
     os.kill(pids[0], signal.SIGKILL)
-    wait_until(lambda: "n1 will not be restarted" in dev.err.read_text(), "dev to say so")
+    wait_until(lambda: "n1 will not be restarted" in dev.err.read_text(), "dev to report that n1 stays down")
     assert dev.cli()("put", "k", "v").code == 0
-    os.kill(pids[1], signal.SIGSTOP)  # even one that can't notice anything
+    os.kill(pids[1], signal.SIGSTOP)  # even a paused node must die with dev
     dev.end(signal.SIGKILL)
-    wait_until(lambda: all_gone(pids), "the nodes to die")
+    wait_until(lambda: have_exited(pids), "the nodes to die")
 
 
-def test_a_data_folder_that_vanishes_ends_dev_with_one_line(dev: Dev) -> None:
+def test_deleted_data_directory_stops_dev_with_a_one_line_error(dev: Dev) -> None:
     dev.start("--restart-after", "200ms", "--nodes", "1")
     assert "One node is ready after" in dev.out.read_text()
     assert "Its data is in" in dev.out.read_text()
@@ -88,41 +88,41 @@ def test_a_data_folder_that_vanishes_ends_dev_with_one_line(dev: Dev) -> None:
     assert "unexpected" not in dev.err.read_text().lower()
 
 
-def test_a_start_that_is_interrupted_ends_quietly(dev: Dev) -> None:
+def test_interrupted_startup_exits_quietly(dev: Dev) -> None:
     dev.spawn()
     wait_until((dev.directory / "n3" / "node.log").exists, "the nodes to be started")
     assert dev.end(signal.SIGINT) == 0, dev.err.read_text()
     assert dev.err.read_text() == "kvstore dev: stopping the nodes\n"
 
 
-def test_a_port_in_use_is_told_and_nothing_is_left_running(dev: Dev) -> None:
+def test_port_in_use_is_reported_and_nothing_is_started(dev: Dev) -> None:
     with socket.create_server(("127.0.0.1", dev.base_port + 101)):
         dev.spawn()
         assert dev.process.wait(60) == 1
-    said = dev.err.read_text()
-    assert f"port {dev.base_port + 101}" in said
-    assert "Nothing was started" in said
-    assert "Traceback" not in said
+    stderr = dev.err.read_text()
+    assert f"port {dev.base_port + 101}" in stderr
+    assert "Nothing was started" in stderr
+    assert "Traceback" not in stderr
     assert not dev.directory.exists()
 
 
-def test_a_node_that_can_not_start_ends_all_and_its_last_words_are_shown(dev: Dev) -> None:
+def test_node_that_cannot_start_stops_all_nodes_and_its_error_is_shown(dev: Dev) -> None:
     dev.directory.mkdir()
     (dev.directory / "n2").mkdir()
     with contextlib.closing(sqlite3.connect(dev.directory / "n2" / "kvstore.db")) as database:
         database.execute(f"PRAGMA application_id = {APPLICATION_ID}")
         database.execute(f"PRAGMA user_version = {MEMBERS_CHANGED_VERSION + 1}")
-        database.execute("CREATE TABLE of_tomorrow (anything)")
+        database.execute("CREATE TABLE from_a_newer_release (anything)")
     dev.spawn()
     assert dev.process.wait(60) == 1
-    said = dev.err.read_text()
-    assert "n2 exited before it was ready" in said
-    assert f"schema version {MEMBERS_CHANGED_VERSION + 1}" in said
+    stderr = dev.err.read_text()
+    assert "n2 exited before it was ready" in stderr
+    assert f"schema version {MEMBERS_CHANGED_VERSION + 1}" in stderr
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", dev.base_port), 1)
 
 
-def test_a_folder_keeps_its_layout(dev: Dev) -> None:
+def test_data_directory_keeps_its_node_count_and_zones(dev: Dev) -> None:
     dev.start("--nodes", "2", "--zones", "a,b")
     assert list(dev.nodes()) == ["n1", "n2"]
     assert dev.end(signal.SIGTERM) == 0
@@ -134,7 +134,7 @@ def test_a_folder_keeps_its_layout(dev: Dev) -> None:
     assert {member["zone"] for member in dev.cli()("status").json()["members"]} == {"a", "b"}
 
 
-def test_a_copy_becomes_a_cluster_of_its_own_beside_the_first(dev: Dev) -> None:
+def test_copied_data_directory_runs_as_a_separate_cluster_with_new_cluster_flag(dev: Dev) -> None:
     dev.start()
     assert dev.cli()("put", "k", "old").code == 0
     copy = Dev(dev.directory.with_name("copy"), dev.base_port + 20)

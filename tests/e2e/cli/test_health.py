@@ -1,4 +1,4 @@
-"""`health`, as what runs containers runs it: a program whose exit code is the answer."""
+"""`kvstore health` as a container health check: the exit code tells whether the nodes are ready."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.cluster_harness import clean_environment, kvstore_command
 
 
 @contextmanager
-def node_that_says(status: int, body: str) -> Iterator[str]:
-    """Something that answers /readyz so, and nothing else."""
+def fake_node(status: int, body: str) -> Iterator[str]:
+    """Run a fake node that serves only /readyz, with the given status and body. Yield its URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -25,7 +25,7 @@ def node_that_says(status: int, body: str) -> Iterator[str]:
             self.wfile.write(body.encode())
 
         def log_message(self, format: str, *args: object) -> None:
-            """Nothing: the test's own output is enough."""
+            """Suppress the access log."""
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever)
@@ -48,36 +48,36 @@ def health(*endpoints: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_ready_node_is_0_and_nothing_is_said() -> None:
-    with node_that_says(200, '{"status":"ready","reasons":[]}') as node:
-        ended = health(node)
+def test_ready_node_exits_0_without_output() -> None:
+    with fake_node(200, '{"status":"ready","reasons":[]}') as node:
+        result = health(node)
 
-    assert (ended.returncode, ended.stdout, ended.stderr) == (ExitCode.DONE, "", "")
+    assert (result.returncode, result.stdout, result.stderr) == (ExitCode.DONE, "", "")
 
 
-def test_one_that_is_not_ready_is_5_whoever_else_is_and_its_reasons_are_told() -> None:
+def test_any_unready_node_exits_5_and_its_reasons_are_printed() -> None:
     with (
-        node_that_says(200, '{"status":"ready","reasons":[]}') as ready,
-        node_that_says(503, '{"status":"not ready","reasons":["the node is stopping","a full disk"]}') as unready,
+        fake_node(200, '{"status":"ready","reasons":[]}') as ready,
+        fake_node(503, '{"status":"not ready","reasons":["the node is stopping","a full disk"]}') as unready,
     ):
-        ended = health(ready, unready)
+        result = health(ready, unready)
 
-    assert ended.returncode == ExitCode.NOT_APPLIED
-    assert ended.stderr == f"{unready} is not ready: the node is stopping; a full disk\n"
+    assert result.returncode == ExitCode.NOT_APPLIED
+    assert result.stderr == f"{unready} is not ready: the node is stopping; a full disk\n"
 
 
-def test_one_that_does_not_answer_is_5() -> None:
-    with node_that_says(200, "") as node:
+def test_unreachable_node_exits_5() -> None:
+    with fake_node(200, "") as node:
         gone = node
-    ended = health(gone)
+    result = health(gone)
 
-    assert ended.returncode == ExitCode.NOT_APPLIED
-    assert f"{gone} is not ready: no response" in ended.stderr
+    assert result.returncode == ExitCode.NOT_APPLIED
+    assert f"{gone} is not ready: no response" in result.stderr
 
 
 @pytest.mark.parametrize("address", ["ftp://127.0.0.1:7001", "http://127.0.0.1:99999", "http://n1:7001/v1", "http://"])
-def test_what_is_no_nodes_address_is_a_mistake_of_the_caller(address: str) -> None:
-    ended = health(address)
+def test_invalid_address_is_a_usage_error(address: str) -> None:
+    result = health(address)
 
-    assert ended.returncode == ExitCode.USAGE
-    assert address in ended.stderr
+    assert result.returncode == ExitCode.USAGE
+    assert address in result.stderr

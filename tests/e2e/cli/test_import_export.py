@@ -1,4 +1,4 @@
-"""import and export against real nodes: every byte there and back, whatever is interrupted or killed on the way."""
+"""`kvstore import` and `export` on real nodes: every byte survives the round trip, despite interrupts and crashes."""
 
 from __future__ import annotations
 
@@ -17,16 +17,12 @@ import pytest
 
 from kvstore.cli.commands.export.target_directory import TargetDirectory
 from kvstore.cli.common.export_format import MANIFEST_PATH
+from tests.e2e.cli.directories import contents
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until
 from tests.support.http_client import Client
 
-MANY = 1_000
-
-
-@pytest.fixture
-def cli(cluster3: ClusterHarness) -> Cli:
-    return Cli(cluster3.endpoints)
+FILE_COUNT = 1_000
 
 
 @pytest.fixture
@@ -35,28 +31,23 @@ def prefix(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def many(tmp_path: Path) -> Path:
-    folder = tmp_path / "many"
-    for number in range(MANY):
-        path = folder / f"{number % 7}" / f"{number}.txt"
+def many_files(tmp_path: Path) -> Path:
+    directory = tmp_path / "many"
+    for number in range(FILE_COUNT):
+        path = directory / f"{number % 7}" / f"{number}.txt"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(b"%d " % number * 50)
-    return folder
+    return directory
 
 
-def contents(folder: Path) -> dict[str, bytes]:
-    """Every file below the folder, hidden ones too."""
-    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-
-
-def count_of_keys(cluster: ClusterHarness, prefix: str) -> int:
-    """Keys that have arrived, up to a thousand."""
+def count_keys(cluster: ClusterHarness, prefix: str) -> int:
+    """Return the number of keys under the prefix, up to 1,000."""
     query = urlencode({"prefix": prefix, "limit": 1000, "consistency": "weak"})
-    with urllib.request.urlopen(cluster.url("n1", f"/v1/kv?{query}"), timeout=10) as answer:
-        return len(json.load(answer)["keys"])
+    with urllib.request.urlopen(cluster.url("n1", f"/v1/kv?{query}"), timeout=10) as response:
+        return len(json.load(response)["keys"])
 
 
-def test_a_folder_comes_back_byte_for_byte(cli: Cli, tmp_path: Path, prefix: str) -> None:
+def test_directory_survives_import_and_export_byte_for_byte(cli: Cli, tmp_path: Path, prefix: str) -> None:
     source = tmp_path / "source"
     for name in ("plain.txt", "deep/er/a+b c%2F.bin", ".hidden/🦆", "back\\slash", "-o", "line\nbreak"):
         (source / name).parent.mkdir(parents=True, exist_ok=True)
@@ -86,7 +77,9 @@ def test_a_folder_comes_back_byte_for_byte(cli: Cli, tmp_path: Path, prefix: str
     assert contents(target) == contents(source)
 
 
-def test_what_can_not_be_a_key_is_told_and_the_rest_goes_on(cli: Cli, tmp_path: Path, prefix: str) -> None:
+def test_files_that_cannot_be_stored_are_reported_and_the_rest_are_imported(
+    cli: Cli, tmp_path: Path, prefix: str
+) -> None:
     source = tmp_path / "source"
     source.mkdir()
     (source / "good").write_bytes(b"good")
@@ -123,11 +116,11 @@ def test_what_can_not_be_a_key_is_told_and_the_rest_goes_on(cli: Cli, tmp_path: 
     assert cli("list", prefix).json()["keys"][0]["key"] == f"{prefix}good"
 
 
-def test_every_key_moves_with_its_type_and_time_to_live(
+def test_export_and_import_preserve_every_key_with_its_content_type_and_ttl(
     cli: Cli, clients: dict[str, Client], tmp_path: Path, prefix: str
 ) -> None:
     client = clients["n1"]
-    kinds = {"": "text/plain; charset=utf-8", "1h": "image/png", "400d": "application/octet-stream"}
+    content_types = {"": "text/plain; charset=utf-8", "1h": "image/png", "400d": "application/octet-stream"}
     keys = [
         "a",
         "a/b",
@@ -144,8 +137,10 @@ def test_every_key_moves_with_its_type_and_time_to_live(
         ".kvstore-export",
     ]
     for number, key in enumerate(keys):
-        ttl, kind = list(kinds.items())[number % 3]
-        put = client.put(f"{prefix}old/{key}", key.encode(), {"Content-Type": kind}, **({"ttl": ttl} if ttl else {}))
+        ttl, content_type = list(content_types.items())[number % 3]
+        put = client.put(
+            f"{prefix}old/{key}", key.encode(), {"Content-Type": content_type}, **({"ttl": ttl} if ttl else {})
+        )
         assert put.status == 200, put
     target = tmp_path / "target"
     new = f"{prefix}new/"
@@ -161,43 +156,45 @@ def test_every_key_moves_with_its_type_and_time_to_live(
         return found.body, found.headers["content-type"], float(found.headers.get("kv-expires-in", "inf"))
 
     for key in keys:
-        value, kind, left_s = row(old + key)
-        assert row(new + key) == (value, kind, pytest.approx(left_s, abs=5)), key
+        value, content_type, ttl_s = row(old + key)
+        assert row(new + key) == (value, content_type, pytest.approx(ttl_s, abs=5)), key
 
     client.put(f"{new}a", b"a", {"Content-Type": "text/css"})
     client.put(f"{new}a/b", b"a/b", {"Content-Type": "image/png"}, ttl="5m")
-    assert cli("import", str(target), "--prefix", new).json()["stored"] >= 2  # others where the answers took a second
+    assert cli("import", str(target), "--prefix", new).json()["stored"] >= 2  # more if slow responses shift a TTL
     assert [row(f"{new}{key}")[1:] for key in ("a", "a/b")] == [
         ("text/plain; charset=utf-8", float("inf")),
         ("image/png", pytest.approx(3_600, abs=300)),
     ]
 
 
-def test_what_is_over_is_not_imported_and_other_files_are_told(cli: Cli, tmp_path: Path, prefix: str) -> None:
+def test_expired_keys_unrelated_files_and_a_corrupt_manifest_are_reported(
+    cli: Cli, tmp_path: Path, prefix: str
+) -> None:
     cli("put", f"{prefix}brief", "1", "--ttl", "1h")
     cli("put", f"{prefix}lasting", "2")
     (tmp_path / "mine").write_bytes(b"3")
     exported = cli("export", str(tmp_path), "--prefix", prefix)
     assert (exported.code, exported.json()["written"], exported.json()["others"]) == (0, 2, 1)
     assert "were kept (an import would store them too): mine" in exported.err
-    notes = tmp_path / MANIFEST_PATH
-    notes.write_text(re.sub('"expires_at":"20', '"expires_at":"19', notes.read_text()))
+    manifest = tmp_path / MANIFEST_PATH
+    manifest.write_text(re.sub('"expires_at":"20', '"expires_at":"19', manifest.read_text()))
     imported = cli("import", str(tmp_path), "--prefix", f"{prefix}new/")
     assert (imported.code, imported.json()["stored"]) == (0, 2)
     assert imported.json()["expired"] == [f"{prefix}new/brief"]
     assert "brief" in imported.err
-    notes.write_text("{")
-    refused = cli("import", str(tmp_path), "--prefix", f"{prefix}newer/")
-    assert (refused.code, cli("list", f"{prefix}newer/").json()["keys"]) == (1, [])
-    assert "notes.txt, line 1" in refused.err
+    manifest.write_text("{")
+    rejected = cli("import", str(tmp_path), "--prefix", f"{prefix}newer/")
+    assert (rejected.code, cli("list", f"{prefix}newer/").json()["keys"]) == (1, [])
+    assert "notes.txt, line 1" in rejected.err
 
 
-def test_a_full_disk_is_named_and_the_next_export_carries_on(
+def test_full_disk_is_reported_and_the_next_export_resumes(
     cli: Cli, clients: dict[str, Client], tmp_path: Path, prefix: str
 ) -> None:
-    """In a small file system of the test's own, which ends with its processes."""
+    """The export writes to a small tmpfs in a private mount namespace, which disappears with the test's processes."""
     if shutil.which("unshare") is None:
-        pytest.skip("unshare is not installed: no test may mount a file system of its own")
+        pytest.skip("unshare is not installed, so the test cannot mount a file system")
     for number in range(20):
         assert clients["n1"].put(f"{prefix}{number}", bytes(20_000)).status == 200
     script = (
@@ -205,83 +202,83 @@ def test_a_full_disk_is_named_and_the_next_export_carries_on(
         '"$@"; echo " code $?"; mount -o remount,size=99m "$disk"; "$@"; echo " code $?"'
     )
     command = [*kvstore_command(), "export", str(tmp_path), "--prefix", prefix]
-    ran = subprocess.run(
+    result = subprocess.run(
         ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script, "sh", str(tmp_path), *command],
         env=cli.environment(),
         capture_output=True,
         text=True,
         check=False,
     )
-    if ran.returncode == 77 or ran.stderr.startswith("unshare:"):
-        pytest.skip(f"no test may mount a file system here: {ran.stderr}")
-    assert "No space left on device" in ran.stderr
-    assert ran.stdout.split(" code ")[1].startswith("1\n{")
-    report = json.loads(ran.stdout.split(" code ")[1][1:])
+    if result.returncode == 77 or result.stderr.startswith("unshare:"):
+        pytest.skip(f"mounting a file system is not permitted here: {result.stderr}")
+    assert "No space left on device" in result.stderr
+    assert result.stdout.split(" code ")[1].startswith("1\n{")
+    report = json.loads(result.stdout.split(" code ")[1][1:])
     assert report["written"] + report["unchanged"] == 20
     assert report["unchanged"] > 0
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_an_interrupted_import_carries_on(
-    cli: Cli, cluster3: ClusterHarness, many: Path, tmp_path: Path, prefix: str, number: signal.Signals
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
+def test_interrupted_import_and_export_resume(
+    cli: Cli, cluster3: ClusterHarness, many_files: Path, tmp_path: Path, prefix: str, signum: signal.Signals
 ) -> None:
-    before = contents(many)
-    running = cli.started("import", str(many), "--prefix", prefix, "--concurrency", "1")
-    wait_until(lambda: count_of_keys(cluster3, prefix) >= 50, "the first keys to arrive")
-    running.send_signal(number)
+    before = contents(many_files)
+    running = cli.started("import", str(many_files), "--prefix", prefix, "--concurrency", "1")
+    wait_until(lambda: count_keys(cluster3, prefix) >= 50, "the first keys to arrive")
+    running.send_signal(signum)
     _, err = running.communicate(timeout=60)
-    assert running.returncode == (130 if number != signal.SIGKILL else -number), err.decode()
-    stopped_at = count_of_keys(cluster3, prefix)
-    assert 50 <= stopped_at < MANY
+    assert running.returncode == (130 if signum != signal.SIGKILL else -signum), err.decode()
+    stopped_at = count_keys(cluster3, prefix)
+    assert 50 <= stopped_at < FILE_COUNT
 
-    carried_on = cli("import", str(many), "--prefix", prefix)
-    assert carried_on.code == 0, carried_on.err
-    report = carried_on.json()
-    assert report["stored"] + report["unchanged"] == MANY
+    resumed = cli("import", str(many_files), "--prefix", prefix)
+    assert resumed.code == 0, resumed.err
+    report = resumed.json()
+    assert report["stored"] + report["unchanged"] == FILE_COUNT
     assert report["unchanged"] >= 50
-    assert contents(many) == before
+    assert contents(many_files) == before
 
     target = tmp_path / "target"
     exporting = cli.started("export", str(target), "--prefix", prefix, "--concurrency", "1")
     wait_until(lambda: len(contents(target)) > 50 if target.exists() else False, "the first files to arrive")
-    exporting.send_signal(number)
+    exporting.send_signal(signum)
     exporting.communicate(timeout=60)
-    half = contents(target)
-    if number == signal.SIGKILL:  # what was being written stays in the export's own folder until the next run
-        half = {name: value for name, value in half.items() if not name.startswith(".kvstore-export/")}
-    assert 50 <= len(half) < MANY
-    assert half.items() <= before.items()  # whole files and nothing else
+    partial = contents(target)
+    if signum == signal.SIGKILL:  # partial files stay in .kvstore-export/ until the next run
+        partial = {name: value for name, value in partial.items() if not name.startswith(".kvstore-export/")}
+    assert 50 <= len(partial) < FILE_COUNT
+    assert partial.items() <= before.items()  # only complete files
     exported = cli("export", str(target), "--prefix", prefix)
     assert exported.json()["unchanged"] >= 50, exported.err
     assert contents(target) == before
 
 
-def test_an_import_survives_the_death_of_a_node(
-    cli: Cli, cluster3: ClusterHarness, many: Path, tmp_path: Path, prefix: str
+def test_import_survives_a_node_crash(
+    cli: Cli, cluster3: ClusterHarness, many_files: Path, tmp_path: Path, prefix: str
 ) -> None:
-    running = cli.started("import", str(many), "--prefix", prefix, "--concurrency", "4")
-    wait_until(lambda: count_of_keys(cluster3, prefix) >= 50, "the first keys to arrive")
+    running = cli.started("import", str(many_files), "--prefix", prefix, "--concurrency", "4")
+    wait_until(lambda: count_keys(cluster3, prefix) >= 50, "the first keys to arrive")
     cluster3.kill("n1")  # the node that the import talks to
-    assert running.poll() is None, "the import was over too soon to show anything"
+    assert running.poll() is None, "the import finished before the node was killed"
     cluster3.restart("n1")
     out, err = running.communicate(timeout=120)
     assert running.returncode == 0, err.decode()
-    assert json.loads(out)["stored"] == MANY
+    assert json.loads(out)["stored"] == FILE_COUNT
     target = tmp_path / "target"
     assert Cli([cluster3.url("n3")])("export", str(target), "--prefix", prefix).code == 0
-    assert contents(target) == contents(many)
+    assert contents(target) == contents(many_files)
 
 
-def test_an_import_gives_up_when_told_and_says_so(many: Path) -> None:
-    ended = Cli(["http://127.0.0.1:1"])("import", str(many), "--give-up-after", "300ms")
-    assert ended.code == 8
-    assert "gave up after 0.3 s" in ended.err
-    assert "again to resume" in ended.err
+def test_import_stops_at_give_up_after_and_explains_how_to_resume(many_files: Path) -> None:
+    result = Cli(["http://127.0.0.1:1"])("import", str(many_files), "--give-up-after", "300ms")
+    assert result.code == 8
+    assert "gave up after 0.3 s" in result.err
+    assert "again to resume" in result.err
 
 
-def test_two_exports_do_not_write_to_one_folder(cli: Cli, tmp_path: Path, prefix: str) -> None:
+def test_two_exports_cannot_write_to_the_same_directory(cli: Cli, tmp_path: Path, prefix: str) -> None:
     cli("put", f"{prefix}k", "v")
     with TargetDirectory(tmp_path):
-        ended = cli("export", str(tmp_path), "--prefix", prefix)
-    assert ended.code == 1
-    assert "another export" in ended.err
+        result = cli("export", str(tmp_path), "--prefix", prefix)
+    assert result.code == 1
+    assert "another export" in result.err

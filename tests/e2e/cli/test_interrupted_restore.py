@@ -14,7 +14,7 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client, HttpResponse
 
-FOR_DATA = (
+DATA_REQUESTS = (
     *(("GET", f"/v1/kv/a?consistency={level}") for level in ("strong", "weak", "eventual")),
     *(("GET", path) for path in ("/v1/kv", "/v1/count", "/v1/watch", "/v1/votes/v")),
     *(("POST", path) for path in ("/v1/batch", "/v1/txn", "/v1/incr/a", "/v1/locks/job")),
@@ -47,41 +47,43 @@ def restore_only_the_first_key(cluster: ClusterHarness, backup: str) -> None:
         )
 
 
-def assert_refuses_data(cluster: ClusterHarness, *names: str) -> None:
+def assert_rejects_data(cluster: ClusterHarness, *names: str) -> None:
     for name in names:
-        wait_until(lambda name=name: "--accept-partial" in str(cluster.unready_reason(name)), f"{name} to say why")
-        for method, path in FOR_DATA:
+        wait_until(lambda name=name: "--accept-partial" in str(cluster.unready_reason(name)), f"{name} to be unready")
+        for method, path in DATA_REQUESTS:
             response = call(cluster, name, method, path)
             assert (response.status, response.code) == (503, "restore-unfinished"), (name, path)
         assert call(cluster, name, "GET", "/livez").status == 200
 
 
-def test_every_node_refuses_data_across_restarts_until_the_restore_is_repeated(tmp_path: Path) -> None:
+def test_every_node_rejects_data_requests_across_restarts_until_the_restore_is_repeated(tmp_path: Path) -> None:
     backup = backup_of_two_keys(tmp_path / "monday")
     other = backup_of_two_keys(tmp_path / "tuesday")
     with ClusterHarness(tmp_path, 4) as cluster:
         cli = Cli(cluster.endpoints)
         cluster.kill("n4")
         restore_only_the_first_key(cluster, "monday")
-        assert_refuses_data(cluster, "n1", "n2", "n3")
+        assert_rejects_data(cluster, "n1", "n2", "n3")
 
         cluster.kill("n1", "n2", "n3")
         cluster.spawn("n1")
-        assert_refuses_data(cluster, "n1")  # It has no peer to ask.
+        assert_rejects_data(cluster, "n1")  # It has no peer to ask.
         cluster.spawn("n4")
-        assert_refuses_data(cluster, "n4")  # It was down when the restore began.
+        assert_rejects_data(cluster, "n4")  # It was down when the restore began.
         shutil.rmtree(cluster.data("n3"))
         cluster.spawn("n2")
         cluster.spawn("n3")
-        assert_refuses_data(cluster, "n2", "n3")
+        assert_rejects_data(cluster, "n2", "n3")
 
-        wait_until(lambda: "holds part of another backup" in cli("restore", other).err, "the other backup's refusal")
+        wait_until(
+            lambda: "holds part of another backup" in cli("restore", other).err, "the other backup to be rejected"
+        )
         wait_until(lambda: cli("restore", backup).code == 0, "the repeated restore")
         cluster.wait_ready()
         assert [call(cluster, name, "GET", "/v1/kv/b").body for name in cluster.names] == [b"saved"] * 4
 
 
-def test_an_operator_can_accept_the_partial_data(tmp_path: Path) -> None:
+def test_operator_can_accept_the_partial_data(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
         cli = Cli(cluster.endpoints)
         assert cli("restore", "--accept-partial").json() == {"accepted": False}

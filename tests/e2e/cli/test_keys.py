@@ -1,4 +1,4 @@
-"""put, get, delete and list against real nodes: what goes in comes out, and the exit code says what happened."""
+"""`kvstore put`, `get`, `delete` and `list` on real nodes: values, options and exit codes."""
 
 from __future__ import annotations
 
@@ -13,16 +13,11 @@ import pytest
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness
 
-ODD_KEYS = ["../..//up", "a%2Fb", "a+b c", "🦆/é", "-o", "?x=1#y", "/first"]
+UNUSUAL_KEYS = ["../..//up", "a%2Fb", "a+b c", "🦆/é", "-o", "?x=1#y", "/first"]
 
 
-@pytest.fixture(scope="module")
-def cli(cluster3: ClusterHarness) -> Cli:
-    return Cli(cluster3.endpoints)
-
-
-@pytest.mark.parametrize("key", ODD_KEYS)
-def test_odd_keys_and_all_bytes_come_back_unchanged(cli: Cli, key: str) -> None:
+@pytest.mark.parametrize("key", UNUSUAL_KEYS)
+def test_unusual_keys_and_binary_values_are_returned_unchanged(cli: Cli, key: str) -> None:
     value = bytes(range(256))
     written = cli("put", "--", key, "-", stdin=value)
     assert (written.code, written.json()["key"]) == (0, key), written.err
@@ -45,11 +40,11 @@ sys.exit(f"imported {heavy}" if heavy else code)
     by_name = ",".join(cli.endpoints).replace("127.0.0.1", "localhost")
     for command in ("put light 1", "get light", f"get light --endpoints {by_name}", "incr light", "delete light"):
         arguments = [sys.executable, "-c", script, *command.split()]
-        done = subprocess.run(arguments, env=cli.environment(), capture_output=True, text=True, check=False)
-        assert (done.returncode, done.stderr) == (0, ""), command
+        result = subprocess.run(arguments, env=cli.environment(), capture_output=True, text=True, check=False)
+        assert (result.returncode, result.stderr) == (0, ""), command
 
 
-def test_a_value_comes_from_the_argument_or_a_file(cli: Cli, tmp_path: Path) -> None:
+def test_put_takes_its_value_from_the_argument_or_a_file(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "value").write_bytes(b"from a file\n")
     assert cli("put", "source", "plain ü").code == 0
     assert cli("get", "source").out == "plain ü".encode()
@@ -61,16 +56,16 @@ def test_a_value_comes_from_the_argument_or_a_file(cli: Cli, tmp_path: Path) -> 
     assert "printf %s @home | kvstore put KEY -" in missing.err
 
 
-def test_what_begins_with_a_dash_is_a_value_where_it_can_be_one(cli: Cli) -> None:
+def test_negative_number_is_a_value_and_other_dashed_arguments_are_rejected(cli: Cli) -> None:
     assert cli("put", "-5", "-1.5", "--ttl", "1h").code == 0
     assert cli("get", "-5").out == b"-1.5"
-    refused = cli("put", "dashes", "--help-like")
-    assert refused.code == 2
-    assert "put -- before the arguments: kvstore put -- KEY" in refused.err
+    rejected = cli("put", "dashes", "--help-like")
+    assert rejected.code == 2
+    assert "put -- before the arguments: kvstore put -- KEY" in rejected.err
 
 
-def test_files_are_written_and_read_whole(cli: Cli, tmp_path: Path) -> None:
-    """KVSTORE_FILE names a file of locks, which no value may replace."""
+def test_file_option_reads_and_replaces_whole_files(cli: Cli, tmp_path: Path) -> None:
+    """KVSTORE_FILE names an embedded store, so `get --file` must never write the value there."""
     source = tmp_path / "source"
     target = tmp_path / "target"
     locks = tmp_path / "locks"
@@ -87,16 +82,16 @@ def test_files_are_written_and_read_whole(cli: Cli, tmp_path: Path) -> None:
     assert cli("put", "file", "text", "--file", str(source)).code == 2
 
 
-def test_json_shows_version_and_type_and_keeps_other_bytes_as_base64(cli: Cli) -> None:
+def test_json_output_has_version_and_content_type_and_encodes_binary_as_base64(cli: Cli) -> None:
     version = cli("put", "described", "text", "--content-type", "text/plain").json()["version"]
-    shown = cli("get", "described", "-o", "json").json()
-    assert (shown["version"], shown["content_type"], shown["value"]) == (version, "text/plain", "text")
+    output = cli("get", "described", "-o", "json").json()
+    assert (output["version"], output["content_type"], output["value"]) == (version, "text/plain", "text")
     cli("put", "described", "-", stdin=b"\xff\x00")
-    shown = cli("-o", "json", "get", "described").json()
-    assert base64.b64decode(shown["value_base64"]) == b"\xff\x00"
+    output = cli("-o", "json", "get", "described").json()
+    assert base64.b64decode(output["value_base64"]) == b"\xff\x00"
 
 
-def test_conditions_that_fail_are_exit_code_4(cli: Cli) -> None:
+def test_failed_condition_exits_4(cli: Cli) -> None:
     first = cli("put", "conditional", "1", "--create")
     assert first.code == 0, first.err
     again = cli("put", "conditional", "2", "--create")
@@ -110,7 +105,7 @@ def test_conditions_that_fail_are_exit_code_4(cli: Cli) -> None:
     assert cli("put", "conditional", "4", "--if-match", "*").code == 4
 
 
-def test_a_missing_key_is_exit_code_3_and_deleting_it_is_none(cli: Cli) -> None:
+def test_get_of_a_missing_key_exits_3_and_delete_of_it_succeeds(cli: Cli) -> None:
     missing = cli("get", "never/written")
     assert (missing.code, missing.out) == (3, b"")
     assert missing.err.startswith("kvstore: Not found: the key 'never/written'")
@@ -143,25 +138,25 @@ def test_a_missing_key_is_exit_code_3_and_deleting_it_is_none(cli: Cli) -> None:
         ("put", "k", "v", "--content-type", "text/plain\x7f"),
     ],
 )
-def test_what_can_not_mean_anything_is_exit_code_2(cli: Cli, arguments: tuple[str | bytes, ...]) -> None:
-    ended = cli(*arguments)
-    assert (ended.code, ended.out) == (2, b""), ended.err
-    assert ended.err
-    assert "Traceback" not in ended.err
+def test_invalid_arguments_exit_2(cli: Cli, arguments: tuple[str | bytes, ...]) -> None:
+    result = cli(*arguments)
+    assert (result.code, result.out) == (2, b""), result.err
+    assert result.err
+    assert "Traceback" not in result.err
 
 
-def test_a_value_over_the_limit_is_refused_before_and_by_the_node(cli: Cli) -> None:
+def test_oversized_value_is_rejected_by_the_node_or_before_it_is_sent(cli: Cli) -> None:
     by_node = cli("put", "large", "-", stdin=bytes((1 << 20) + 1))
     assert by_node.code == 2
     assert "413 too-large" in by_node.err
     assert "1,048,576 bytes" in by_node.err
-    here = cli("put", "large", "-", stdin=bytes((16 << 20) + 1))
-    assert here.code == 2
-    assert "16,777,216 bytes, which is more than any node accepts (a node's limit" in here.err
+    by_cli = cli("put", "large", "-", stdin=bytes((16 << 20) + 1))
+    assert by_cli.code == 2
+    assert "16,777,216 bytes, which is more than any node accepts (a node's limit" in by_cli.err
     assert cli("get", "large").code == 3
 
 
-def test_options_come_from_the_environment_and_flags_win(cli: Cli) -> None:
+def test_options_come_from_the_environment_and_flags_override_them(cli: Cli) -> None:
     receipts = [
         cli("put", "level", "x", "--receipt", KVSTORE_CONSISTENCY="weak").err,
         cli("put", "level", "x", "--receipt", "--consistency", "eventual", KVSTORE_CONSISTENCY="weak").err,
@@ -172,16 +167,16 @@ def test_options_come_from_the_environment_and_flags_win(cli: Cli) -> None:
     assert "needed=3" in receipts[2]
 
 
-def test_endpoints_stand_before_or_after_and_dead_ones_are_passed_over(cli: Cli) -> None:
-    nobody = Cli(["http://127.0.0.1:1"])
-    assert nobody("get", "k").code == 8
-    assert nobody("put", "k", "v").code == 8
+def test_endpoints_option_works_in_any_position_and_dead_endpoints_are_skipped(cli: Cli) -> None:
+    unreachable = Cli(["http://127.0.0.1:1"])
+    assert unreachable("get", "k").code == 8
+    assert unreachable("put", "k", "v").code == 8
     alive = f"127.0.0.1:1,{cli.endpoints[0]}"
-    assert nobody("--endpoints", alive, "put", "k", "v").code == 0
-    assert nobody("get", "k", "--endpoints", alive).out == b"v"
+    assert unreachable("--endpoints", alive, "put", "k", "v").code == 0
+    assert unreachable("get", "k", "--endpoints", alive).out == b"v"
 
 
-def test_a_listing_pages_by_itself_up_to_its_limit(cli: Cli, tmp_path: Path) -> None:
+def test_list_fetches_pages_up_to_its_limit(cli: Cli, tmp_path: Path) -> None:
     for number in range(1005):
         (tmp_path / f"{number:04}").write_bytes(b"%d" % number)
     assert cli("import", str(tmp_path), "--prefix", "many/").code == 0
@@ -195,23 +190,25 @@ def test_a_listing_pages_by_itself_up_to_its_limit(cli: Cli, tmp_path: Path) -> 
     assert cli("list", "none/").json() == {"keys": []}
 
 
-def test_a_reader_that_goes_away_is_no_traceback(cli: Cli) -> None:
+def test_closed_output_pipe_exits_141_without_a_traceback(cli: Cli) -> None:
     assert cli("put", "unread", "-", stdin=bytes(1 << 20)).code == 0  # more than a pipe holds
-    listing = cli.started("get", "unread")
-    assert listing.stdout is not None
-    listing.stdout.close()
-    _, err = listing.communicate(timeout=60)
-    assert (listing.returncode, err) == (141, b"")
+    process = cli.started("get", "unread")
+    assert process.stdout is not None
+    process.stdout.close()
+    _, err = process.communicate(timeout=60)
+    assert (process.returncode, err) == (141, b"")
 
 
-def test_a_paused_node_holds_up_nothing_and_alone_leaves_a_write_unknown(cluster3: ClusterHarness, cli: Cli) -> None:
+def test_paused_node_is_bypassed_and_as_the_only_endpoint_gives_an_unknown_outcome(
+    cluster3: ClusterHarness, cli: Cli
+) -> None:
     assert cli("put", "paused", "before").code == 0
-    cluster3.pause("n1")  # the first of the endpoints; the kernel still takes connections for it
+    cluster3.pause("n1")  # n1 is the first endpoint, and the kernel still accepts connections for it
     try:
-        began = time.monotonic()
+        start_s = time.monotonic()
         read = cli("get", "paused", "--consistency", "weak", "--timeout", "30s")
         assert (read.code, read.out) == (0, b"before"), read.err
-        assert time.monotonic() - began < 25
+        assert time.monotonic() - start_s < 25
         written = cli("put", "paused", "after", "--timeout", "30s")
         assert written.code == 0, written.err
         written = Cli(cluster3.endpoints[:1])("put", "paused", "alone", "--timeout", "1s")

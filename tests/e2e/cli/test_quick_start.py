@@ -1,4 +1,4 @@
-"""The main job, end to end, as the README promises it: a real folder goes in while a node is killed, and comes back."""
+"""The README's quick start from end to end: import a real directory while a node is killed, and export it again."""
 
 from __future__ import annotations
 
@@ -13,36 +13,35 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.commands.import_.source_directory import SourceFile, find_source_files
+from tests.e2e.cli.directories import contents
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import is_running, wait_until
 from tests.support.dev_runner import Dev
 
-LEFT_OUT = {"site-packages", "dist-packages", "__pycache__", "test"}
+EXCLUDED = {"site-packages", "dist-packages", "__pycache__", "test"}
 
 
 @pytest.fixture(scope="module")
 def standard_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of Python's own library: its source files, without its tests and what was compiled or installed later."""
-    folder = tmp_path_factory.mktemp("library")
+    """Return a copy of the source files of Python's standard library, without its tests and third-party packages."""
+    directory = tmp_path_factory.mktemp("library")
     for source in Path(sysconfig.get_path("stdlib")).rglob("*.py"):
         path = source.relative_to(sysconfig.get_path("stdlib"))
-        if not LEFT_OUT.intersection(path.parts) and not source.is_symlink():
-            (folder / path).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, folder / path)
-    return folder
+        if not EXCLUDED.intersection(path.parts) and not source.is_symlink():
+            (directory / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(source, directory / path)
+    return directory
 
 
-def contents(folder: Path) -> dict[str, bytes]:
-    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-
-
-def has_arrived(http: str, key: str) -> bool:
-    with urllib.request.urlopen(f"{http}/v1/kv?prefix={key}&limit=1&consistency=weak", timeout=10) as answer:
-        return bool(json.load(answer)["keys"])
+def has_arrived(url: str, key: str) -> bool:
+    with urllib.request.urlopen(f"{url}/v1/kv?prefix={key}&limit=1&consistency=weak", timeout=10) as response:
+        return bool(json.load(response)["keys"])
 
 
 @pytest.mark.timeout(600)  # two thousand files on a machine that other tests share
-def test_the_standard_library_survives_the_death_of_a_node(dev: Dev, standard_library: Path, tmp_path: Path) -> None:
+def test_import_and_export_of_the_standard_library_survive_a_node_crash(
+    dev: Dev, standard_library: Path, tmp_path: Path
+) -> None:
     before = contents(standard_library)
     assert len(before) > 500
     halfway = [file.path for file in find_source_files(standard_library, "") if isinstance(file, SourceFile)][
@@ -54,7 +53,7 @@ def test_the_standard_library_survives_the_death_of_a_node(dev: Dev, standard_li
     importing = dev.cli().started("import", str(standard_library), "--consistency", "strong")
     wait_until(lambda: has_arrived(nodes["n1"]["http"], halfway), "half of the files to arrive")
     os.kill(nodes["n2"]["pid"], signal.SIGKILL)
-    assert importing.poll() is None, "the import was over too soon to show anything"
+    assert importing.poll() is None, "the import finished before the node was killed"
     out, err = importing.communicate(timeout=300)
     assert importing.returncode == 0, err.decode()
     assert json.loads(out) == {"stored": len(before), "unchanged": 0, "failed": []}

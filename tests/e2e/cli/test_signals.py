@@ -1,4 +1,4 @@
-"""Commands that are told to end, and standard streams that are closed or full: what it means is said, and no more."""
+"""Commands that get a signal, or whose standard streams are closed or full, report the outcome without a traceback."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import ClusterHarness, kvstore_command
+from tests.support.cluster_harness import kvstore_command
 
 
 @pytest.mark.parametrize(
-    ("arguments", "number", "said"),
+    ("arguments", "signum", "message"),
     [
         (("put", "k", "v"), signal.SIGINT, "interrupted by SIGINT; the outcome of the write of 'k' is unknown"),
         (("lock", "acquire", "l"), signal.SIGTERM, "the outcome of acquiring the lock 'l' for 10 s is unknown"),
@@ -22,49 +22,44 @@ from tests.support.cluster_harness import ClusterHarness, kvstore_command
         (("lock", "run", "l", "--", "true"), signal.SIGTERM, ""),
     ],
 )
-def test_who_is_ended_meanwhile_says_what_is_known(
-    arguments: tuple[str, ...], number: signal.Signals, said: str
+def test_interrupted_command_reports_an_unknown_outcome_only_for_writes(
+    arguments: tuple[str, ...], signum: signal.Signals, message: str
 ) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:  # a node that takes requests and never answers
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # a node that never responds
         silent.settimeout(60)
         process = Cli([f"127.0.0.1:{silent.getsockname()[1]}"]).started(*arguments)
         with silent.accept()[0] as connection:
             assert connection.recv(1)
-            process.send_signal(number)
+            process.send_signal(signum)
             out, err = process.communicate(timeout=60)
-    assert (process.returncode, out) == (128 + number, b""), err
-    assert said in err.decode()
-    assert len(err.decode().split("\n")) <= 3, "no traceback"
-    assert said or not err.strip()
-
-
-@pytest.fixture(scope="module")
-def cli(cluster3: ClusterHarness) -> Cli:
-    return Cli(cluster3.endpoints)
+    assert (process.returncode, out) == (128 + signum, b""), err
+    assert message in err.decode()
+    assert len(err.decode().split("\n")) <= 3, "stderr must not contain a traceback"
+    assert message or not err.strip()
 
 
 def shell(cli: Cli, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """`kvstore ARGUMENTS`, as "$@" of a script."""
+    """Run a shell script in which "$@" is the kvstore command with these arguments."""
     command = ["sh", "-c", script, "sh", *kvstore_command(*arguments)]
     return subprocess.run(command, capture_output=True, check=False, text=True, timeout=60, env=cli.environment())
 
 
-def test_a_closed_stream_stops_no_command(cli: Cli, tmp_path: Path) -> None:
+def test_command_works_with_closed_standard_streams(cli: Cli, tmp_path: Path) -> None:
     assert shell(cli, '"$@" >&-', "put", "closed", "v").returncode == 0
     assert cli("get", "closed").out == b"v"
     ran = tmp_path / "ran"
-    run = ("lock", "run", "l", "--", "sh", "-c", f"cat; echo said; echo told >&2; : > '{ran}'")
-    done = shell(cli, '"$@" <&- >&- 2>&-', *run)
-    assert (done.returncode, ran.exists()) == (0, True)
+    run = ("lock", "run", "l", "--", "sh", "-c", f"cat; echo output; echo error >&2; : > '{ran}'")
+    result = shell(cli, '"$@" <&- >&- 2>&-', *run)
+    assert (result.returncode, ran.exists()) == (0, True)
 
 
-def test_a_closed_stdin_is_no_empty_value(cli: Cli) -> None:
-    done = shell(cli, '"$@" <&-', "put", "from-nowhere", "-")
-    assert done.returncode == 2
-    assert "Cannot read standard input: Bad file descriptor. Nothing was written." in done.stderr
+def test_closed_stdin_is_an_error_and_not_an_empty_value(cli: Cli) -> None:
+    result = shell(cli, '"$@" <&-', "put", "from-nowhere", "-")
+    assert result.returncode == 2
+    assert "Cannot read standard input: Bad file descriptor. Nothing was written." in result.stderr
 
 
-def test_an_answer_that_finds_no_room_says_what_became_of_the_write(cli: Cli) -> None:
+def test_full_stdout_error_reports_that_the_write_was_applied(cli: Cli) -> None:
     full = shell(cli, '"$@" >/dev/full', "put", "full", "v")
     assert full.returncode == 1
     assert "Cannot write to standard output: No space left on device; the write of 'full' is done" in full.stderr

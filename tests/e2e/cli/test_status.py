@@ -1,4 +1,4 @@
-"""status and replicas against real nodes, and what the exit codes say when nodes are gone."""
+"""`kvstore status` and `replicas` on real nodes, and the exit codes of commands when nodes are down."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def cluster(tmp_path: Path) -> Iterator[ClusterHarness]:
         yield cluster
 
 
-def test_status_and_replicas_tell_who_is_there_and_who_is_not(cluster: ClusterHarness) -> None:
-    cli = Cli([cluster.url("n2")])  # the others are found through it
+def test_status_and_replicas_show_which_nodes_are_up_and_down(cluster: ClusterHarness) -> None:
+    cli = Cli([cluster.url("n2")])  # the other nodes are discovered through n2
     status = cli("status")
     assert status.code == 0, status.err
     members = {member["name"]: member for member in status.json()["members"]}
@@ -39,34 +39,34 @@ def test_status_and_replicas_tell_who_is_there_and_who_is_not(cluster: ClusterHa
     status = cli("status")
     assert status.code == 0
     assert {member["name"]: member["ready"] for member in status.json()["members"]}["n3"] == "no answer"
-    silent = Cli(cluster.endpoints)("status")
-    assert silent.code == 0
-    assert f"{cluster.url('n3')} is unreachable" in silent.err
-    assert silent.json()["unanswered"] == [cluster.url("n3")]
-    held = {replica["name"]: replica["version"] for replica in cli("replicas", "where").json()["replicas"]}
-    assert held == {"n1": version, "n2": version, "n3": "unreachable"}
+    result = Cli(cluster.endpoints)("status")
+    assert result.code == 0
+    assert f"{cluster.url('n3')} is unreachable" in result.err
+    assert result.json()["unanswered"] == [cluster.url("n3")]
+    versions = {replica["name"]: replica["version"] for replica in cli("replicas", "where").json()["replicas"]}
+    assert versions == {"n1": version, "n2": version, "n3": "unreachable"}
 
 
-def test_no_node_at_all_is_exit_code_8(cluster: ClusterHarness) -> None:
+def test_commands_exit_8_when_all_nodes_are_down(cluster: ClusterHarness) -> None:
     for name in cluster.names:
         cluster.kill(name)
     cli = Cli(cluster.endpoints)
     assert [cli(*command).code for command in (("status",), ("replicas", "k"), ("list",), ("put", "k", "v"))] == [8] * 4
 
 
-def test_a_lost_majority_is_exit_code_5_and_a_silent_node_6(cluster: ClusterHarness) -> None:
-    alone = Cli([cluster.url("n1")])
-    assert alone("put", "k", "before").code == 0
+def test_write_exits_5_without_quorum_and_6_when_the_node_does_not_respond(cluster: ClusterHarness) -> None:
+    via_n1 = Cli([cluster.url("n1")])
+    assert via_n1("put", "k", "before").code == 0
     cluster.pause("n2")
     cluster.pause("n3")
-    wait_until(lambda: alone("put", "k", "during", "--timeout", "500ms").code == 5, "n1 to know that it is alone")
-    assert alone("get", "k", "--timeout", "500ms").code in {5, 6}
-    assert alone("get", "k", "--consistency", "weak").code == 0
+    wait_until(lambda: via_n1("put", "k", "during", "--timeout", "500ms").code == 5, "n1 to notice the lost quorum")
+    assert via_n1("get", "k", "--timeout", "500ms").code in {5, 6}
+    assert via_n1("get", "k", "--consistency", "weak").code == 0
 
-    cluster.pause("n1")  # it takes the connection and never answers
-    silent = alone("put", "k", "never", "--timeout", "250ms")
-    assert silent.code == 6
-    assert "may or may not have been applied" in silent.err
-    assert alone("get", "k", "--timeout", "250ms").code == 8
+    cluster.pause("n1")  # n1 accepts the connection and never responds
+    result = via_n1("put", "k", "never", "--timeout", "250ms")
+    assert result.code == 6
+    assert "may or may not have been applied" in result.err
+    assert via_n1("get", "k", "--timeout", "250ms").code == 8
     for name in cluster.names:
         cluster.resume(name)

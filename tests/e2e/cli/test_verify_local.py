@@ -1,4 +1,4 @@
-"""`kvstore verify --local`: half a minute of faults on real processes, all workloads at once. It must end valid."""
+"""`kvstore verify --local` runs all workloads under faults on real processes, and cleans up its nodes."""
 
 from __future__ import annotations
 
@@ -19,55 +19,52 @@ SEED = "20261127"
 
 
 @pytest.mark.timeout(600)
-def test_half_a_minute_of_faults_ends_valid_and_every_fault_was_seen_to_act(tmp_path: Path) -> None:
-    for time in (
-        "30s",
-        "1m",
-        "2m",
-    ):  # on a busy machine nodes take longer to come back, and the last faults have no turn
-        ended = Cli([])(
+def test_run_with_faults_is_valid_and_every_fault_takes_effect(tmp_path: Path) -> None:
+    # On a busy machine, nodes recover more slowly and a short run ends before its last faults are injected.
+    for time in ("30s", "1m", "2m"):
+        result = Cli([])(
             *("verify", "--local", "--time", time, "--faults", FAULTS, "--seed", SEED, "--rate", "120"),
             *("--data", str(tmp_path), "-o", "json"),
         )
-        if b"there was no time left" not in ended.out:
+        if b"there was no time left" not in result.out:
             break
-    assert ended.code == ExitCode.DONE, f"{ended.out.decode()}\n{ended.err}"
-    said = ended.json()
-    assert said["verdict"] == "valid"
-    assert said["owed"] == said["not_seen_to_act"] == []
-    acted = {fault["fault"] for fault in said["faults"] if fault["acted"]}
-    assert acted == {"kill", "pause", *GROUPS["partition"], *GROUPS["clock"]}
-    assert sum(fault["calls_failed"] for fault in said["faults"]), "no call failed: were there faults?"
-    assert {row["workload"] for row in said["done"]} == set(WORKLOADS)
-    assert all(row["ok"] for row in said["done"])
-    assert Path(said["history"]).stat().st_size
+    assert result.code == ExitCode.DONE, f"{result.out.decode()}\n{result.err}"
+    report = result.json()
+    assert report["verdict"] == "valid"
+    assert report["owed"] == report["not_seen_to_act"] == []
+    effective = {fault["fault"] for fault in report["faults"] if fault["acted"]}
+    assert effective == {"kill", "pause", *GROUPS["partition"], *GROUPS["clock"]}
+    assert sum(fault["calls_failed"] for fault in report["faults"]), "the faults made no request fail"
+    assert {row["workload"] for row in report["done"]} == set(WORKLOADS)
+    assert all(row["ok"] for row in report["done"])
+    assert Path(report["history"]).stat().st_size
 
 
-def test_a_run_that_is_ended_leaves_no_process(tmp_path: Path) -> None:
+def test_terminated_run_leaves_no_process(tmp_path: Path) -> None:
     process = Cli([]).started("verify", "--local", "--time", "60s", "--data", str(tmp_path), "--faults", "none")
-    wait_until(lambda: len(nodes_below(tmp_path)) == 3, "three nodes to run")
+    wait_until(lambda: len(node_pids(tmp_path)) == 3, "three nodes to run")
     process.send_signal(signal.SIGTERM)
     process.communicate(timeout=60)
     assert process.returncode == ExitCode.INTERRUPTED
-    assert not nodes_below(tmp_path)
+    assert not node_pids(tmp_path)
 
 
-def test_a_run_that_is_killed_takes_its_nodes_along(tmp_path: Path) -> None:
+def test_nodes_die_when_the_run_is_killed(tmp_path: Path) -> None:
     process = Cli([]).started("verify", "--local", "--time", "60s", "--data", str(tmp_path), "--faults", "disk-full")
-    wait_until(lambda: len(nodes_below(tmp_path)) >= 3, "three nodes to run")
+    wait_until(lambda: len(node_pids(tmp_path)) >= 3, "three nodes to run")
     process.kill()
     process.communicate()
-    wait_until(lambda: not nodes_below(tmp_path), "the nodes to be gone")
+    wait_until(lambda: not node_pids(tmp_path), "the nodes to be gone")
 
 
-def nodes_below(folder: Path) -> list[int]:
-    """The processes that have the folder in their command line, without the run's own."""
+def node_pids(directory: Path) -> list[int]:
+    """Return the pids of the `kvstore serve` processes that have the directory in their command line."""
     found = []
     for entry in os.scandir("/proc"):
         try:
-            words = Path(entry.path, "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
+            arguments = Path(entry.path, "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
         except OSError:
             continue
-        if b"serve" in words and any(str(folder).encode() in word for word in words):
+        if b"serve" in arguments and any(str(directory).encode() in argument for argument in arguments):
             found.append(int(entry.name))
     return found

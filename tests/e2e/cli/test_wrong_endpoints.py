@@ -1,4 +1,4 @@
-"""`--endpoints` that lead to no node: the error names the cause, and no page of another program passes for a value."""
+"""When `--endpoints` does not point to a node, the error names the cause and no foreign page is taken for a value."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.cluster_harness import clean_environment, kvstore_command
 
 
 class Website(BaseHTTPRequestHandler):
-    """Has a page for everything but what is called none."""
+    """A web server that returns an HTML page for every path, with status 404 if the path contains "none"."""
 
     def do_GET(self) -> None:
         self.send_response(404 if "none" in self.path else 200)
@@ -26,7 +26,7 @@ class Website(BaseHTTPRequestHandler):
         self.do_GET()
 
     def log_message(self, format: str, *args: object) -> None:
-        """Nothing: the test's own output is enough."""
+        """Suppress the access log."""
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def website() -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    ("command", "code", "told"),
+    ("command", "code", "message"),
     [
         (["get", "k"], ExitCode.UNKNOWN, "not a kvstore node"),
         (["get", "none"], ExitCode.UNREACHABLE, "not a kvstore node"),
@@ -50,8 +50,10 @@ def website() -> Iterator[str]:
     ],
     ids=str,
 )
-def test_the_cause_is_named(website: str, command: list[str], code: ExitCode, told: str) -> None:
-    ended = subprocess.run(
+def test_error_explains_why_the_endpoint_is_not_a_node(
+    website: str, command: list[str], code: ExitCode, message: str
+) -> None:
+    result = subprocess.run(
         kvstore_command(*(part.format(website) for part in command)),
         env=clean_environment(KVSTORE_ENDPOINTS=f'"{website}, "'),
         capture_output=True,
@@ -59,5 +61,5 @@ def test_the_cause_is_named(website: str, command: list[str], code: ExitCode, to
         check=False,
         timeout=60,
     )
-    assert (ended.returncode, ended.stdout) == (code, "")
-    assert told in ended.stderr
+    assert (result.returncode, result.stdout) == (code, "")
+    assert message in result.stderr

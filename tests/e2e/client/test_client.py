@@ -1,4 +1,4 @@
-"""The client library on real nodes: what it promises holds while nodes die, stop and come back."""
+"""The client library on real nodes: its guarantees hold while nodes are killed, paused and restarted."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ WAITERS = 300
 
 @pytest.fixture
 def client(cluster3: ClusterHarness) -> Iterator[kvstore.Client]:
-    """A client of all nodes."""
+    """Yield a client that knows all nodes."""
     with kvstore.connect(cluster3.endpoints) as opened:
         yield opened
 
 
-def back_again(cluster: ClusterHarness, clients: dict[str, Client], name: str) -> None:
-    """The node that was killed is started, and all see it."""
+def restart_and_wait(cluster: ClusterHarness, clients: dict[str, Client], name: str) -> None:
+    """Restart a killed node, and wait until all nodes see each other."""
     cluster.restart(name)
     wait_all_alive(clients)
 
@@ -39,7 +39,9 @@ def back_again(cluster: ClusterHarness, clients: dict[str, Client], name: str) -
 
 
 @pytest.mark.parametrize("level", ["strong", "weak", "eventual"])
-def test_what_was_written_is_read_at_every_level(client: kvstore.Client, level: kvstore.values.Consistency) -> None:
+def test_written_value_is_read_back_at_every_consistency_level(
+    client: kvstore.Client, level: kvstore.values.Consistency
+) -> None:
     key = f"levels/{level}/ä b"
     value = bytes(range(256))
     written = client.put(key, value, consistency=level, w="all", content_type="x/y", ttl=60)
@@ -57,7 +59,7 @@ def test_what_was_written_is_read_at_every_level(client: kvstore.Client, level: 
     assert client.get(key, consistency=level, r="all") is None
 
 
-def test_the_port_for_peers_says_at_once_where_to_ask(cluster3: ClusterHarness) -> None:
+def test_connecting_to_the_peer_port_fails_at_once_and_names_the_http_address(cluster3: ClusterHarness) -> None:
     with (
         kvstore.connect([cluster3.peer_address(name) for name in cluster3.names], timeout=9_999) as client,
         pytest.raises(kvstore.NoNodeReachable, match=f"is the peer port.*http://{cluster3.http_address('n1')}"),
@@ -65,15 +67,15 @@ def test_the_port_for_peers_says_at_once_where_to_ask(cluster3: ClusterHarness) 
         client.put("k", "v")
 
 
-def test_conditions(client: kvstore.Client) -> None:
+def test_create_and_if_match_conditions_are_enforced(client: kvstore.Client) -> None:
     first = client.put("conditions", "1", create=True)
     with pytest.raises(kvstore.Exists) as exists:
         client.put("conditions", "2", create=True)
     assert exists.value.version == first.version
     second = client.put("conditions", "2", if_match=first)
-    with pytest.raises(kvstore.VersionMismatch) as moved:
+    with pytest.raises(kvstore.VersionMismatch) as mismatch:
         client.delete("conditions", if_match=first)
-    assert moved.value.version == second.version
+    assert mismatch.value.version == second.version
     with pytest.raises(kvstore.NeedsStrong):
         client.put("conditions", "3", if_match="*", consistency="weak")
     client.delete("conditions", if_match=second)
@@ -81,7 +83,7 @@ def test_conditions(client: kvstore.Client) -> None:
         client.put("conditions", "3", if_match="*")
 
 
-def test_counting_over_what_was_read_loses_nothing(client: kvstore.Client) -> None:
+def test_concurrent_conditional_increments_lose_no_update(client: kvstore.Client) -> None:
     def count(_: int) -> None:
         while True:
             found = client.get("counter")
@@ -99,7 +101,7 @@ def test_counting_over_what_was_read_loses_nothing(client: kvstore.Client) -> No
     assert found.text == "80"
 
 
-def test_what_is_still_absent_may_be_deleted_and_what_is_not_is_kept(client: kvstore.Client) -> None:
+def test_delete_if_absent_succeeds_only_while_the_key_is_absent(client: kvstore.Client) -> None:
     client.delete("still", if_match=client.get("still"))
     client.put("still", "theirs")
     with pytest.raises(kvstore.VersionMismatch):
@@ -120,7 +122,7 @@ def test_compare_and_set_by_value(client: kvstore.Client) -> None:
     assert client.get("cas") is None
 
 
-def test_a_batch_and_a_listing(client: kvstore.Client) -> None:
+def test_batch_and_listing_handle_many_keys_and_mixed_results(client: kvstore.Client) -> None:
     keys = [f"many/{number:04}" for number in range(1_050)]
     for start in (0, 1_000):
         results = client.batch([kvstore.Put(key, key) for key in keys[start : start + 1_000]])
@@ -145,7 +147,7 @@ def test_a_batch_and_a_listing(client: kvstore.Client) -> None:
     assert large.value.limit == 1_000
 
 
-def test_what_means_nothing_is_refused(client: kvstore.Client) -> None:
+def test_invalid_requests_are_rejected(client: kvstore.Client) -> None:
     for key in ("", "a\0b", "k" * 1_025):
         with pytest.raises(kvstore.BadRequest):
             client.get(key)
@@ -160,7 +162,7 @@ def test_what_means_nothing_is_refused(client: kvstore.Client) -> None:
 # -- nodes that fail -----------------------------------------------------------------------------------------------
 
 
-def test_it_goes_on_while_a_node_is_killed(
+def test_writes_continue_while_a_node_is_killed(
     cluster3: ClusterHarness, clients: dict[str, Client], client: kvstore.Client
 ) -> None:
     acknowledged = {}
@@ -171,16 +173,16 @@ def test_it_goes_on_while_a_node_is_killed(
             acknowledged[f"killed/{number}"] = client.put(f"killed/{number}", str(number)).version
         except kvstore.OutcomeUnknown:
             continue
-    assert len(acknowledged) >= 118, "only what was under way may be unknown"
+    assert len(acknowledged) >= 118, "only writes in flight may have an unknown outcome"
     for key, version in acknowledged.items():
         found = client.get(key)
         assert found is not None
         assert found.version == version
-    back_again(cluster3, clients, "n1")
+    restart_and_wait(cluster3, clients, "n1")
 
 
-def test_a_stopped_node_holds_up_no_call(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
-    """What it had in hand is unknown, unless twice does no harm; whoever comes later is not concerned."""
+def test_paused_node_blocks_no_request(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
+    """Only non-idempotent requests that reached the paused node may have an unknown outcome. Later ones succeed."""
     calls: list[Callable[[kvstore.Client, str], object]] = [
         lambda client, name: client.put(name, "1"),
         lambda client, name: client.put(name, "2", if_match=client.put(name, "1")),
@@ -197,79 +199,78 @@ def test_a_stopped_node_holds_up_no_call(cluster3: ClusterHarness, clients: dict
         for number in range(20):
             used.put(f"stopped/{number}", "0")
         cluster3.pause("n1")
-        began = time.monotonic()
+        start_s = time.monotonic()
         unknown = 0
         for client in (used, new):
             if client is new:
-                wait_until(lambda: "n1" not in alive(clients["n2"]) | alive(clients["n3"]), "n1 to be suspected")
+                wait_until(
+                    lambda: "n1" not in alive_nodes(clients["n2"]) | alive_nodes(clients["n3"]), "n1 to be suspected"
+                )
             for number, call in enumerate(calls * 3):
                 try:
                     call(client, f"stopped/{'new' if client is new else 'used'}/{number}")
                 except kvstore.OutcomeUnknown:
                     assert client is used
                     unknown += 1
-        assert unknown <= 2, "one at n1, and one that another node had handed to it"
-        assert time.monotonic() - began < 50, "n1 was waited for"
+        assert unknown <= 2, "at most one request sent to n1 and one forwarded to n1 may be unknown"
+        assert time.monotonic() - start_s < 50, "the client waited for the paused node"
         cluster3.resume("n1")
     wait_all_alive(clients)
 
 
-async def test_a_stopped_node_holds_up_nobody_who_waits_for_a_lock(
-    cluster3: ClusterHarness, clients: dict[str, Client]
-) -> None:
-    """All wait there, since some seconds, and half of the locks are kept by it."""
-    names = [f"{keeper}/{number}" for keeper in ("n1", "n2") for number in kept_by(cluster3, keeper)]
+async def test_paused_node_does_not_delay_lock_waiters(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
+    """All waiters have been waiting at n1 for some seconds when it is paused, and n1 manages half of the locks."""
+    names = [f"{manager}/{number}" for manager in ("n1", "n2") for number in locks_managed_by(cluster3, manager)]
     async with AsyncExitStack() as stack:
-        holds = await stack.enter_async_context(kvstore.connect_async(f"http://{cluster3.http_address('n2')}"))
-        held = [holds.lock(name, ttl=60) for name in names]
+        holder_client = await stack.enter_async_context(kvstore.connect_async(f"http://{cluster3.http_address('n2')}"))
+        held = [holder_client.lock(name, ttl=60) for name in names]
         waiting = []
         for lock in held:
             await lock.acquire()
-            waits = await stack.enter_async_context(kvstore.connect_async(cluster3.endpoints))  # at n1, the first
-            waiting.append(asyncio.ensure_future(waits.lock(lock.name, ttl=60).acquire()))
-            await _until_waiting(holds, lock.name, 1)
-            await asyncio.sleep(0.35)  # each looks at its node at another moment
+            waiter_client = await stack.enter_async_context(kvstore.connect_async(cluster3.endpoints))  # uses n1
+            waiting.append(asyncio.ensure_future(waiter_client.lock(lock.name, ttl=60).acquire()))
+            await _wait_for_waiters(holder_client, lock.name, 1)
+            await asyncio.sleep(0.35)  # spreads the waiters' liveness probes over time
         await asyncio.sleep(4)
-        began = time.monotonic()
-        async with holds.lock("in passing"), waits.lock("in passing too"):
-            usual_s = time.monotonic() - began
+        start_s = time.monotonic()
+        async with holder_client.lock("in passing"), waiter_client.lock("in passing too"):
+            baseline_s = time.monotonic() - start_s
         cluster3.pause("n1")
-        began = time.monotonic()
+        start_s = time.monotonic()
         took_s = list[float]()
-        for one in waiting:
-            one.add_done_callback(lambda _: took_s.append(time.monotonic() - began))
+        for future in waiting:
+            future.add_done_callback(lambda _: took_s.append(time.monotonic() - start_s))
         await asyncio.gather(*(lock.release() for lock in held), *waiting)
         cluster3.resume("n1")
-        # Milliseconds are usual; where other work on this machine holds up everything, so it does this.
-        assert statistics.median(took_s) < 1 + 10 * usual_s, (took_s, usual_s)
+        # This normally takes milliseconds. The limit grows with the baseline to allow for a busy machine.
+        assert statistics.median(took_s) < 1 + 10 * baseline_s, (took_s, baseline_s)
     wait_all_alive(clients)
 
 
-def kept_by(cluster: ClusterHarness, keeper: str) -> list[int]:
-    """Numbers of three locks of that name whose keeper the node is."""
-    return [number for number in range(100) if lock_managers_of(cluster, f"{keeper}/{number}")[0] == keeper][:3]
+def locks_managed_by(cluster: ClusterHarness, manager: str) -> list[int]:
+    """Return three numbers N such that the given node manages the lock "NODE/N"."""
+    return [number for number in range(100) if lock_managers_of(cluster, f"{manager}/{number}")[0] == manager][:3]
 
 
-def alive(client: Client) -> set[str]:
-    """The names of the nodes that this one takes for alive."""
+def alive_nodes(client: Client) -> set[str]:
+    """Return the names of the nodes that the client's node considers alive."""
     return {name for name, state in client.states().items() if state == "alive"}
 
 
-def test_without_a_majority_it_says_not_applied_and_weaker_levels_go_on(
+def test_strong_requests_fail_without_quorum_and_eventual_ones_succeed(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
     with kvstore.connect(cluster3.endpoints, timeout=1.5) as client:
         client.put("minority", "1")
         cluster3.kill("n1", "n2")
 
-        def is_noticed() -> bool:
-            with pytest.raises(
-                (kvstore.QuorumUnavailable, kvstore.OutcomeUnknown)
-            ) as told:  # unknown: n3 has not heard
+        def is_rejected() -> bool:
+            # The outcome is unknown until n3 has noticed that its peers are down.
+            with pytest.raises((kvstore.QuorumUnavailable, kvstore.OutcomeUnknown)) as error:
                 client.put("minority", "2")
-            return isinstance(told.value, kvstore.QuorumUnavailable) and told.value.fields["needed"] == 2
+            return isinstance(error.value, kvstore.QuorumUnavailable) and error.value.fields["needed"] == 2
 
-        wait_until(is_noticed, "a refusal that says that nothing was written")
+        wait_until(is_rejected, "the write to be rejected with QuorumUnavailable")
         with pytest.raises((kvstore.QuorumUnavailable, kvstore.ReadTimedOut)):
             client.get("minority")
         assert client.get("minority", consistency="eventual") is not None
@@ -288,7 +289,7 @@ def test_without_a_majority_it_says_not_applied_and_weaker_levels_go_on(
 # -- locks, votes, elections ---------------------------------------------------------------------------------------
 
 
-async def test_who_waits_gets_the_lock_when_it_is_given_back(cluster3: ClusterHarness) -> None:
+async def test_waiters_acquire_the_lock_in_order_when_it_is_released(cluster3: ClusterHarness) -> None:
     async with kvstore.connect_async(cluster3.endpoints) as client:
         order: list[str] = []
 
@@ -300,7 +301,7 @@ async def test_who_waits_gets_the_lock_when_it_is_given_back(cluster3: ClusterHa
         async with asyncio.TaskGroup() as group, client.lock("turns", ttl=5, owner="first") as first:
             for number in range(1, 6):
                 group.create_task(work(str(number)))
-                await _until_waiting(client, "turns", number)
+                await _wait_for_waiters(client, "turns", number)
             with pytest.raises(kvstore.LockHeld) as held:
                 await client.lock("turns", wait=0).acquire()
             assert held.value.holder == "first"
@@ -313,44 +314,44 @@ async def test_who_waits_gets_the_lock_when_it_is_given_back(cluster3: ClusterHa
             await client.put("turns", "typo", fence=kvstore.Fence("turns", fenced.value.fence + 10**6))
 
 
-async def test_who_stops_waiting_is_passed_over(cluster3: ClusterHarness) -> None:
+async def test_cancelled_waiter_is_skipped(cluster3: ClusterHarness) -> None:
     async with kvstore.connect_async(cluster3.endpoints) as client:
         async with client.lock("passed over", ttl=30):
             gone = asyncio.ensure_future(client.lock("passed over", owner="gone").acquire())
-            await _until_waiting(client, "passed over", 1)
-            next_one = client.lock("passed over", owner="next")
-            waiting = asyncio.ensure_future(next_one.acquire())
-            await _until_waiting(client, "passed over", 2)
+            await _wait_for_waiters(client, "passed over", 1)
+            next_lock = client.lock("passed over", owner="next")
+            waiting = asyncio.ensure_future(next_lock.acquire())
+            await _wait_for_waiters(client, "passed over", 2)
             gone.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await gone
         async with asyncio.timeout(20):
             await waiting
-        await next_one.release()
+        await next_lock.release()
 
 
-async def test_a_lock_is_held_through_the_death_of_the_node_it_came_from(
+async def test_lock_stays_held_when_the_node_that_granted_it_is_killed(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
     async with kvstore.connect_async(cluster3.endpoints) as client, client.lock("survives", ttl=3) as lock:
         cluster3.kill("n1")
-        await asyncio.sleep(3 * 3)  # leases: time has to pass for them
+        await asyncio.sleep(3 * 3)  # three leases, so the lock is lost unless renewals succeed
         lock.check()
         info = await client.lock_info("survives")
         assert info is not None
         assert (info.holder, info.fence) == (lock.owner, lock.fence)
         await client.put("survives", "still", fence=lock)
-    back_again(cluster3, clients, "n1")  # not in a thread of its own, with which the node would end
+    restart_and_wait(cluster3, clients, "n1")  # not in a thread: a node dies with the thread that started it
 
 
-PAUSED = """
+PAUSED_HOLDER_SCRIPT = """
 import sys, time, kvstore
 with kvstore.connect(sys.argv[1:]) as client:
     try:
         with client.lock("paused", ttl=1, owner="paused") as lock:
             fence = lock.fenced
             print("held", flush=True)
-            sys.stdin.readline()  # is stopped here, and goes on long after its lease
+            sys.stdin.readline()  # the process is paused here until its lease has expired
             try:
                 client.put("paused", "late", fence=fence)
             except kvstore.Fenced:
@@ -360,11 +361,11 @@ with kvstore.connect(sys.argv[1:]) as client:
             except kvstore.LockLost:
                 print("lost", flush=True)
     except kvstore.LockLost:
-        print("told at the end", flush=True)
+        print("lost on exit", flush=True)
 """
 
 
-async def test_a_read_under_a_fence_shuts_out_who_held_the_lock_before(cluster3: ClusterHarness) -> None:
+async def test_fenced_read_locks_out_the_previous_holder(cluster3: ClusterHarness) -> None:
     async with kvstore.connect(cluster3.endpoints) as client:
         await client.put("read first", "5")
         async with client.lock("read first") as lock:
@@ -379,8 +380,8 @@ async def test_a_read_under_a_fence_shuts_out_who_held_the_lock_before(cluster3:
                 with pytest.raises(kvstore.Fenced) as fenced:
                     await late
                 assert (fenced.value.fence, fenced.value.version) == (lock.fence, found.version)
-            (refused,) = await client.batch([kvstore.Get("read first", fence=old)])
-            assert isinstance(refused, kvstore.Fenced)
+            (rejected,) = await client.batch([kvstore.Get("read first", fence=old)])
+            assert isinstance(rejected, kvstore.Fenced)
             assert await client.get("nothing there", fence=lock) is None
             (again,) = await client.batch([kvstore.Get("read first", fence=lock)])
             assert isinstance(again, kvstore.Value)
@@ -392,9 +393,9 @@ async def test_a_read_under_a_fence_shuts_out_who_held_the_lock_before(cluster3:
                 await client.get("read first", fence=lock, consistency="weak")
 
 
-def test_a_paused_holder_is_fenced_off_and_told(cluster3: ClusterHarness, client: kvstore.Client) -> None:
+def test_paused_holder_is_fenced_off_and_gets_lock_lost(cluster3: ClusterHarness, client: kvstore.Client) -> None:
     process = subprocess.Popen(
-        [sys.executable, "-c", PAUSED, *cluster3.endpoints],
+        [sys.executable, "-c", PAUSED_HOLDER_SCRIPT, *cluster3.endpoints],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -409,7 +410,7 @@ def test_a_paused_holder_is_fenced_off_and_told(cluster3: ClusterHarness, client
             client.put("paused", "next", fence=lock)
             process.send_signal(signal.SIGCONT)
             rest, _ = process.communicate("\n", timeout=30)
-        assert rest.splitlines() == ["fenced", "lost", "told at the end"]
+        assert rest.splitlines() == ["fenced", "lost", "lost on exit"]
         found = client.get("paused")
         assert found is not None
         assert found.text == "next"
@@ -419,17 +420,17 @@ def test_a_paused_holder_is_fenced_off_and_told(cluster3: ClusterHarness, client
 
 
 @pytest.mark.timeout(300)
-async def test_many_waiters_leave_room_for_other_calls(cluster3: ClusterHarness) -> None:
+async def test_many_lock_waiters_do_not_block_other_requests(cluster3: ClusterHarness) -> None:
     async with kvstore.connect_async(cluster3.endpoints) as client:
         async with client.lock("crowded", ttl=30):
             waiting: list[asyncio.Future[object]] = []
-            while len(waiting) < WAITERS:  # all at once, some could not connect in time to a busy machine
+            while len(waiting) < WAITERS:  # in groups, so that no connect times out on a busy machine
                 locks = [client.lock("crowded", ttl=30) for _ in range(30)]
                 waiting += [asyncio.ensure_future(lock.acquire()) for lock in locks]
-                await _until_waiting(client, "crowded", len(waiting))
-            began = time.monotonic()
+                await _wait_for_waiters(client, "crowded", len(waiting))
+            start_s = time.monotonic()
             await client.put("crowded", "through")
-            assert time.monotonic() - began < 20, "the waiters wait for ever"
+            assert time.monotonic() - start_s < 20, "the write was blocked by the waiters"
             for task in waiting:
                 task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
@@ -437,7 +438,7 @@ async def test_many_waiters_leave_room_for_other_calls(cluster3: ClusterHarness)
             pass
 
 
-def test_a_semaphore(client: kvstore.Client) -> None:
+def test_semaphore_admits_as_many_holders_as_it_has_permits(client: kvstore.Client) -> None:
     first, second, third = (client.lock("two at once", permits=2, wait=0, owner=owner) for owner in "abc")
     with first, second:
         with pytest.raises(kvstore.LockHeld):
@@ -450,7 +451,7 @@ def test_a_semaphore(client: kvstore.Client) -> None:
     assert client.locks("two at") == []
 
 
-def test_a_vote_has_one_winner_whoever_asks(cluster3: ClusterHarness, client: kvstore.Client) -> None:
+def test_concurrent_voters_agree_on_one_winner(cluster3: ClusterHarness, client: kvstore.Client) -> None:
     assert client.vote_result("colour") is None
 
     def propose(number: int) -> kvstore.Decision:
@@ -465,7 +466,7 @@ def test_a_vote_has_one_winner_whoever_asks(cluster3: ClusterHarness, client: kv
     assert f"c{result.value['number']}" == result.winner == decisions[0].winner
 
 
-def test_leadership_passes_on(client: kvstore.Client) -> None:
+def test_next_candidate_is_elected_when_the_leader_resigns(client: kvstore.Client) -> None:
     first = client.election("office", candidate="first")
     second = client.election("office", candidate="second", wait=30)
     assert first.leader() is None
@@ -486,7 +487,7 @@ def test_leadership_passes_on(client: kvstore.Client) -> None:
     second.resign()
 
 
-async def _until_waiting(client: kvstore.AsyncClient, name: str, count: int) -> None:
+async def _wait_for_waiters(client: kvstore.AsyncClient, name: str, count: int) -> None:
     async with asyncio.timeout(150):
         while True:
             info = await client.lock_info(name)

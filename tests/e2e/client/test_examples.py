@@ -1,4 +1,4 @@
-"""Each file of examples/ runs to its end on every store, although the member that it asks first dies under it."""
+"""Every program in examples/ finishes on every backend, even if the first member is killed while it runs."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ LAST_LINES = {
 }
 
 
-def hold_once_begun(example: subprocess.Popen[bytes]) -> None:
+def pause_after_first_output(example: subprocess.Popen[bytes]) -> None:
     assert example.stdout is not None
     example.stdout.read(1)
     example.send_signal(signal.SIGSTOP)
 
 
-Mortal = tuple[str, Callable[[], None] | None]
-"""A store's address, and what kills its first member, if it has members."""
+KillableStore = tuple[str, Callable[[], None] | None]
+"""A store's address, and a function that kills its first member (None for a file)."""
 
 
 @pytest.fixture(params=["file", "nodes", "etcd"])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[KillableStore]:
     if request.param == "file":
         yield f"file:{tmp_path / 'app.db'}", None
     elif request.param == "nodes":
@@ -48,7 +48,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
             yield etcd.address, lambda: etcd.kill(0)
 
 
-def test_the_recipes_outlive_a_member(store: Mortal) -> None:
+def test_examples_finish_although_a_member_is_killed(store: KillableStore) -> None:
     address, kill = store
     with ThreadPoolExecutor() as threads, ExitStack() as stack:
         environment = clean_environment(KVSTORE_ENDPOINTS=address)
@@ -58,9 +58,12 @@ def test_the_recipes_outlive_a_member(store: Mortal) -> None:
             running[path.stem] = stack.enter_context(example)
             stack.callback(example.kill)
         if kill is not None:
-            list(threads.map(hold_once_begun, running.values()))
+            list(threads.map(pause_after_first_output, running.values()))
             kill()
         for example in running.values():
             example.send_signal(signal.SIGCONT)
-        ends = {name: (one.communicate()[0].decode().splitlines()[-1], one.returncode) for name, one in running.items()}
-    assert ends == {name: (line, 0) for name, line in LAST_LINES.items()}
+        results = {
+            name: (process.communicate()[0].decode().splitlines()[-1], process.returncode)
+            for name, process in running.items()
+        }
+    assert results == {name: (line, 0) for name, line in LAST_LINES.items()}

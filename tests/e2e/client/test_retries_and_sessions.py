@@ -1,4 +1,4 @@
-"""What the client promises beyond one answer of one node: a write counts once, and a session never falls behind."""
+"""Client guarantees across requests: a retried write is applied once, and a session never reads stale data."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from tests.support.faulty_links import ProxiedCluster
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
-    with ProxiedCluster(tmp_path_factory.mktemp("promises")) as linked:
+    with ProxiedCluster(tmp_path_factory.mktemp("cluster")) as linked:
         yield linked
 
 
-def test_each_increment_counts_once_while_a_node_falls_silent(cluster: ProxiedCluster) -> None:
+def test_each_increment_is_applied_once_while_a_node_is_paused(cluster: ProxiedCluster) -> None:
     with kvstore.connect(cluster.endpoints, timeout=60, routing=False) as client, ThreadPoolExecutor(4) as threads:
         sums = threads.map(client.incr, ["hits"] * 60)
         wait_until(lambda: client.exists("hits"), "the first increment")
@@ -39,69 +39,71 @@ def test_each_increment_counts_once_while_a_node_falls_silent(cluster: ProxiedCl
 
 
 @asynccontextmanager
-async def losing_answers(cluster: ProxiedCluster, count: float) -> AsyncIterator[str]:
-    """The address of a proxy before n1 that hangs up in place of so many of its first answers."""
+async def dropping_proxy(cluster: ProxiedCluster, count: float) -> AsyncIterator[str]:
+    """Run a proxy in front of n1 that drops the connection instead of its first `count` responses. Yield its URL."""
 
-    async def hand_on(request: web.Request) -> web.Response:
+    async def forward(request: web.Request) -> web.Response:
         nonlocal count
         url = URL(cluster.url("n1") + request.raw_path, encoded=True)
         body = await request.read()
-        async with aiohttp.request(request.method, url, headers=request.headers, data=body) as answer:
-            body = await answer.read()
+        async with aiohttp.request(request.method, url, headers=request.headers, data=body) as response:
+            body = await response.read()
         if (count := count - 1) >= 0:
             request.transport.abort()
-        return web.Response(status=answer.status, headers=answer.headers, body=body)
+        return web.Response(status=response.status, headers=response.headers, body=body)
 
-    async with RawTestServer(hand_on) as proxy:
+    async with RawTestServer(forward) as proxy:
         yield str(proxy.make_url("")).rstrip("/")
 
 
-async def test_the_key_of_an_unknown_outcome_finds_out_what_became_of_it(cluster: ProxiedCluster) -> None:
-    async with losing_answers(cluster, math.inf) as url, kvstore.connect(url, timeout=2) as client:
+async def test_retry_with_the_idempotency_key_resolves_an_unknown_outcome(cluster: ProxiedCluster) -> None:
+    async with dropping_proxy(cluster, math.inf) as url, kvstore.connect(url, timeout=2) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as unknown:
             await client.incr("paid")
     key = unknown.value.idempotency_key
     async with kvstore.connect(cluster.url("n2"), timeout=30) as client:
         assert await client.incr("paid", idempotency_key=key) == 1
-    async with aiohttp.request("POST", f"{cluster.url('n3')}/v1/incr/paid", headers={"Idempotency-Key": key}) as answer:
-        assert (await answer.json())["value"] == 1
+    async with aiohttp.request(
+        "POST", f"{cluster.url('n3')}/v1/incr/paid", headers={"Idempotency-Key": key}
+    ) as response:
+        assert (await response.json())["value"] == 1
 
 
 @pytest.mark.parametrize("key", [None, "mine"])
-async def test_a_batch_whose_answer_is_lost_is_carried_out_once(cluster: ProxiedCluster, key: str | None) -> None:
-    async with losing_answers(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
+async def test_batch_whose_response_is_lost_is_applied_once(cluster: ProxiedCluster, key: str | None) -> None:
+    async with dropping_proxy(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
         (written,) = await client.batch([kvstore.Put(f"batch/{key}", "", if_match=None)], idempotency_key=key)
         assert written.version == (await client.get(f"batch/{key}")).version
-    async with losing_answers(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
+    async with dropping_proxy(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
         assert await client.delete_prefix(f"batch/{key}", idempotency_key=key and "my other") == 1
 
 
 @pytest.mark.parametrize("wait", [0, 30])
-async def test_a_lock_whose_grant_is_lost_is_held_long_before_that_runs_out(
+async def test_lock_whose_grant_response_is_lost_is_acquired_without_waiting_for_its_lease(
     cluster: ProxiedCluster, wait: float
 ) -> None:
     async with (
-        losing_answers(cluster, 1) as url,
+        dropping_proxy(cluster, 1) as url,
         kvstore.connect(url, timeout=30) as client,
         client.lock("lost", ttl=3600, wait=wait) as lock,
     ):
         assert (await client.lock_info("lost")).fence == lock.fence
 
 
-def test_a_node_that_is_heard_and_can_call_nobody_keeps_no_key_from_the_others(cluster: ProxiedCluster) -> None:
+def test_node_that_cannot_reach_its_peers_does_not_block_the_keys_it_is_primary_for(cluster: ProxiedCluster) -> None:
     for other in cluster.others("n1"):
         cluster.cut_one_way("n1", other)
-    wait_until(lambda: cluster.unready_reason("n1"), "n1 to find that it reaches nobody")
+    wait_until(lambda: cluster.unready_reason("n1"), "n1 to notice that it cannot reach its peers")
     with kvstore.connect(cluster.url("n2"), timeout=10) as client:
-        for number in range(12):  # n1 is the primary of some
+        for number in range(12):  # n1 is the primary of some of these keys
             with client.lock(f"one-way/{number}", wait=0) as lock:
                 client.put(f"one-way/{number}", "", fence=lock)
     cluster.heal()
     cluster.wait_ready()
 
 
-def test_a_session_is_shown_nothing_by_a_replica_that_is_behind_it(cluster: ProxiedCluster) -> None:
-    keys = ["written", "deleted", "seen deleted", "seen deleted in a transaction", "beyond its room"]
+def test_session_never_reads_from_a_replica_that_is_behind_it(cluster: ProxiedCluster) -> None:
+    keys = ["written", "deleted", "seen deleted", "seen deleted in a transaction", "beyond the session's key limit"]
     with kvstore.connect(cluster.url("n1"), timeout=30) as client:
         for key in [*keys, "unchanged"]:
             client.put(key, "old", w="all")

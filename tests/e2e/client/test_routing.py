@@ -1,4 +1,4 @@
-"""Routing on real nodes: writes reach their primaries, and a node that dies costs what it always did."""
+"""Client-side routing on real nodes: writes go straight to their primaries, and node failures are still tolerated."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ from tests.support.http_client import FAILOVER_TIMEOUT_S, Client, wait_all_alive
 
 ZONES = ["a", "a", "b", "b", "c"]
 WRITES = 120
-STRAYS_MAX = 0.1
-"""Of writes, those that a node may hand on all the same: on a busy machine nodes take one another for dead now and
-then. Without routing it is two of three, or four of five."""
+FORWARDED_SHARE_MAX = 0.1
+"""The share of routed writes that nodes may still forward, because on a busy machine they sometimes suspect each other.
+Without routing, the share is 2/3 with three nodes and 4/5 with five.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -37,8 +38,8 @@ def cluster5(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarnes
         yield cluster
 
 
-def handed_over(cluster: ClusterHarness) -> int:
-    """Strong writes that were handed on, by all nodes together."""
+def forwarded_writes(cluster: ClusterHarness) -> int:
+    """Return the number of strong writes that all nodes together have forwarded."""
     return sum(_metric(cluster, name, "kvstore_handed_over_total") for name in cluster.names)
 
 
@@ -50,19 +51,19 @@ def _metric(cluster: ClusterHarness, name: str, metric: str) -> int:
 
 
 def table_of(cluster: ClusterHarness) -> RoutingTable:
-    told = {}
+    overviews = {}
     for name in cluster.names:
         client = Client(cluster.http_address(name))
-        told[cluster.url(name)] = decode_overview(client.call("GET", "/v1/cluster").body)
+        overviews[cluster.url(name)] = decode_overview(client.call("GET", "/v1/cluster").body)
         client.close()
-    table = RoutingTable.from_overviews(told, replica_offset=0)
+    table = RoutingTable.from_overviews(overviews, replica_offset=0)
     assert table is not None
     return table
 
 
 @asynccontextmanager
 async def routed_client(endpoints: list[str], **options: object) -> AsyncIterator[AsyncClient]:
-    """A client that has learnt the topology."""
+    """Yield a client that has learned the cluster's topology."""
     async with kvstore.connect(endpoints, **options) as client:  # type: ignore[arg-type]
         for number in range(LEARN_AFTER):
             await client.put(f"warm-{number}", "up")
@@ -71,68 +72,70 @@ async def routed_client(endpoints: list[str], **options: object) -> AsyncIterato
 
 
 @pytest.mark.parametrize("size", ["cluster3", "cluster5"])
-async def test_writes_reach_their_primaries_by_themselves(request: pytest.FixtureRequest, size: str) -> None:
+async def test_routed_writes_reach_their_primaries_without_forwarding(
+    request: pytest.FixtureRequest, size: str
+) -> None:
     cluster: ClusterHarness = request.getfixturevalue(size)
     async with routed_client(cluster.endpoints) as client:
-        before = handed_over(cluster)
+        before = forwarded_writes(cluster)
         coordinators: Counter[str | None] = Counter()
         for number in range(WRITES):
             written = await client.put(f"routed/{number}", "v")
             assert written.receipt is not None
             coordinators[written.receipt.coordinator] += 1
-        routed = handed_over(cluster) - before
+        routed = forwarded_writes(cluster) - before
     async with kvstore.connect(cluster.endpoints, routing=False) as client:
-        before = handed_over(cluster)
+        before = forwarded_writes(cluster)
         for number in range(WRITES):
             await client.put(f"routed/{number}", "v")
-        plain = handed_over(cluster) - before
+        unrouted = forwarded_writes(cluster) - before
 
     assert set(coordinators) == set(cluster.names)
-    assert routed <= WRITES * STRAYS_MAX
-    assert plain > WRITES / 2
+    assert routed <= WRITES * FORWARDED_SHARE_MAX
+    assert unrouted > WRITES / 2
 
 
 @settings(max_examples=50)
 @given(key=st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=100))
-def test_the_client_names_the_primary_that_the_nodes_name(cluster5: ClusterHarness, key: str) -> None:
+def test_client_and_nodes_agree_on_the_primary_of_a_key(cluster5: ClusterHarness, key: str) -> None:
     client = Client(cluster5.http_address("n1"))
     expected = client.placement(key)
     client.close()
     table = table_of(cluster5)
 
     assert table.endpoint_for(Destination(key.encode(), True)) == cluster5.url(expected["primary"])
-    holders = {cluster5.url(replica["name"]) for replica in expected["replicas"]}
-    assert table.endpoint_for(Destination(key.encode(), False)) in holders
+    replicas = {cluster5.url(replica["name"]) for replica in expected["replicas"]}
+    assert table.endpoint_for(Destination(key.encode(), False)) in replicas
 
 
-async def test_what_is_read_from_replicas_is_what_was_written(cluster5: ClusterHarness) -> None:
+async def test_routed_read_goes_to_a_replica_and_returns_the_written_value(cluster5: ClusterHarness) -> None:
     async with routed_client(cluster5.endpoints) as client:
         for level, number in itertools.product(("strong", "weak"), range(60)):
             key = f"five/{level}/{number}"
             written = await client.put(key, key, consistency=level)  # type: ignore[arg-type]
             found = await client.get(key, consistency=level)  # type: ignore[arg-type]
-            assert found is not None, "a client reads where it wrote"
+            assert found is not None, "a client must read from the replica that it wrote to"
             assert (found.text, found.version) == (key, written.version)
             assert found.receipt is not None
-            assert found.receipt.coordinator in _holders(cluster5, key)
+            assert found.receipt.coordinator in _replica_names(cluster5, key)
 
 
-async def test_a_transaction_goes_to_the_primary_of_its_lowest_key(cluster3: ClusterHarness) -> None:
+async def test_transaction_goes_to_the_primary_of_its_lowest_key(cluster3: ClusterHarness) -> None:
     async with routed_client(cluster3.endpoints) as client:
-        before = handed_over(cluster3)
+        before = forwarded_writes(cluster3)
         for number in range(12):
             await client.txn([kvstore.Put(f"txn/{number}", "a"), kvstore.Get(f"txn/{number}")])
-    assert handed_over(cluster3) == before
+    assert forwarded_writes(cluster3) == before
 
 
-def _holders(cluster: ClusterHarness, key: str) -> list[str]:
+def _replica_names(cluster: ClusterHarness, key: str) -> list[str]:
     client = Client(cluster.http_address("n1"))
     names = client.replicas(key)
     client.close()
     return names
 
 
-async def test_locks_and_votes_work_and_fences_hold(cluster3: ClusterHarness) -> None:
+async def test_locks_votes_and_fencing_work_with_routing(cluster3: ClusterHarness) -> None:
     async with routed_client(cluster3.endpoints) as client:
         for number in range(12):
             async with client.lock(f"l{number}", ttl=30, wait=0 if number % 2 else 5) as lock:
@@ -145,27 +148,27 @@ async def test_locks_and_votes_work_and_fences_hold(cluster3: ClusterHarness) ->
             assert not (await client.vote(f"v{number}", "you")).is_new
 
 
-async def test_killed_one_after_another_every_node_is_written_around(
+async def test_routed_writes_continue_while_each_node_in_turn_is_killed(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
-    """Counters, so that a write that was made twice, or lost, is seen."""
+    """The keys are counters, so a duplicated or lost write shows in the final values."""
     async with routed_client(cluster3.endpoints, timeout=FAILOVER_TIMEOUT_S) as client:
-        sure: Counter[str] = Counter()
-        unsure: Counter[str] = Counter()
-        is_over = False
+        acknowledged: Counter[str] = Counter()
+        unknown: Counter[str] = Counter()
+        is_done = False
 
         async def count(key: str) -> None:
-            while not is_over:
+            while not is_done:
                 found = await client.get(key)
                 assert found is not None
                 try:
                     await client.compare_and_set(key, found, str(int(found.text) + 1))
                 except kvstore.VersionMismatch:
-                    assert unsure[key], "one alone counts here"
+                    assert unknown[key], "a conflict needs an earlier unknown outcome, as each key has one writer"
                 except kvstore.OutcomeUnknown:
-                    unsure[key] += 1
+                    unknown[key] += 1
                 else:
-                    sure[key] += 1
+                    acknowledged[key] += 1
 
         keys = [f"kill/{number}" for number in range(12)]
         for key in keys:
@@ -175,41 +178,41 @@ async def test_killed_one_after_another_every_node_is_written_around(
             for name in cluster3.names:
                 clients[name].close()
                 cluster3.kill(name)
-                before = dict(sure)
+                before = dict(acknowledged)
                 async with asyncio.timeout(4 * FAILOVER_TIMEOUT_S):
                     while True:
-                        if all(sure[key] > before.get(key, 0) + 2 for key in keys):
+                        if all(acknowledged[key] > before.get(key, 0) + 2 for key in keys):
                             break
-                        assert not [one for one in counting if one.done()], "a call failed that must not"
+                        assert not [task for task in counting if task.done()], "a counter task failed"
                         await asyncio.sleep(0.02)
-                cluster3.spawn(name)  # here: it dies with the thread that started it
+                cluster3.spawn(name)  # not in a thread: a node dies with the thread that started it
                 await asyncio.to_thread(cluster3.wait_ready, name)
                 await asyncio.to_thread(wait_all_alive, clients)
         finally:
-            is_over = True
+            is_done = True
             await asyncio.gather(*counting)
         for key in keys:
             found = await client.get(key)
             assert found is not None
-            assert sure[key] <= int(found.text) <= sure[key] + unsure[key]
+            assert acknowledged[key] <= int(found.text) <= acknowledged[key] + unknown[key]
 
 
-async def test_a_paused_primary_delays_no_more_than_the_calls_that_reached_it(
+async def test_paused_primary_delays_only_the_requests_that_reached_it(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
     async with routed_client(cluster3.endpoints, timeout=3.0) as client:
         table = table_of(cluster3)
         keys = [f"pause/{number}" for number in range(40)]
-        theirs = [key for key in keys if table.endpoint_for(Destination(key.encode(), True)) == cluster3.url("n2")]
+        keys_of_n2 = [key for key in keys if table.endpoint_for(Destination(key.encode(), True)) == cluster3.url("n2")]
         cluster3.pause("n2")
         try:
-            with suppress(kvstore.OutcomeUnknown):  # unless it was asked first whether it is there
-                await client.put(theirs[0], "unknown")
+            with suppress(kvstore.OutcomeUnknown):  # succeeds if a liveness probe notices the pause first
+                await client.put(keys_of_n2[0], "unknown")
             for name in ("n1", "n3"):
                 await asyncio.to_thread(
                     wait_until, lambda name=name: clients[name].states()["n2"] != "alive", "the pause to be seen"
                 )
-            for key in theirs[1:]:
+            for key in keys_of_n2[1:]:
                 written = await client.put(key, "v")
                 assert written.receipt is not None
                 assert written.receipt.coordinator != "n2"
@@ -218,39 +221,39 @@ async def test_a_paused_primary_delays_no_more_than_the_calls_that_reached_it(
         await asyncio.to_thread(wait_all_alive, clients)
 
 
-async def test_a_wrong_guess_costs_a_hop_and_nothing_else(
+async def test_misrouted_request_is_forwarded_and_succeeds(
     cluster3: ClusterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every request is led to a node that is not the primary."""
+    """The router is patched to send every request to a node that is not the primary."""
     first = Router.first_endpoint
 
-    def astray(router: Router, route: Destination) -> str | None:
-        right = first(router, route)
-        return None if right is None else next(url for url in cluster3.endpoints if url != right)
+    def wrong_endpoint(router: Router, route: Destination) -> str | None:
+        correct = first(router, route)
+        return None if correct is None else next(url for url in cluster3.endpoints if url != correct)
 
     async with routed_client(cluster3.endpoints) as client:
-        monkeypatch.setattr(Router, "first_endpoint", astray)
-        before = handed_over(cluster3)
+        monkeypatch.setattr(Router, "first_endpoint", wrong_endpoint)
+        before = forwarded_writes(cluster3)
         for number in range(60):
             await client.put(f"astray/{number}", str(number))
             found = await client.get(f"astray/{number}")
             assert found is not None
             assert found.text == str(number)
-        assert handed_over(cluster3) - before >= 60 * (1 - STRAYS_MAX)
+        assert forwarded_writes(cluster3) - before >= 60 * (1 - FORWARDED_SHARE_MAX)
 
 
-async def test_through_addresses_that_nodes_know_nothing_of(cluster3: ClusterHarness) -> None:
-    """As with published ports of containers: the client's addresses are not those that nodes tell of one another."""
-    async with _forwarded(cluster3.endpoints) as urls, routed_client(urls) as client:
-        before = handed_over(cluster3)
+async def test_routing_works_through_addresses_that_the_nodes_do_not_advertise(cluster3: ClusterHarness) -> None:
+    """This is the situation with the published ports of containers."""
+    async with _tcp_proxies(cluster3.endpoints) as urls, routed_client(urls) as client:
+        before = forwarded_writes(cluster3)
         for number in range(WRITES):
             await client.put(f"forwarded/{number}", "v")
-        assert handed_over(cluster3) - before <= WRITES * STRAYS_MAX
+        assert forwarded_writes(cluster3) - before <= WRITES * FORWARDED_SHARE_MAX
 
 
 @asynccontextmanager
-async def _forwarded(urls: list[str]) -> AsyncIterator[list[str]]:
-    """A TCP forwarder in front of each node; their addresses."""
+async def _tcp_proxies(urls: list[str]) -> AsyncIterator[list[str]]:
+    """Run a TCP proxy in front of each node, and yield the URLs of the proxies."""
     servers: list[asyncio.Server] = []
     pumping: set[asyncio.Task[None]] = set()
 
@@ -267,8 +270,8 @@ async def _forwarded(urls: list[str]) -> AsyncIterator[list[str]]:
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, url: str = url) -> None:
             host, _, port = url.removeprefix("http://").partition(":")
-            there, here = await asyncio.open_connection(host, int(port))
-            for work in (pump(reader, here), pump(there, writer)):
+            node_reader, node_writer = await asyncio.open_connection(host, int(port))
+            for work in (pump(reader, node_writer), pump(node_reader, writer)):
                 task = asyncio.ensure_future(work)
                 pumping.add(task)
                 task.add_done_callback(pumping.discard)
@@ -284,7 +287,7 @@ async def _forwarded(urls: list[str]) -> AsyncIterator[list[str]]:
 
 
 @pytest.mark.parametrize(("flags", "is_routed"), [([], True), (["--no-routing"], False)])
-def test_an_import_and_an_export_route_unless_told_not_to(
+def test_import_and_export_use_routing_unless_it_is_disabled(
     cluster3: ClusterHarness, tmp_path: Path, flags: list[str], is_routed: bool
 ) -> None:
     source = tmp_path / "source"
@@ -292,7 +295,7 @@ def test_an_import_and_an_export_route_unless_told_not_to(
     source.mkdir()
     for number in range(WRITES):
         (source / f"{number}").write_text(f"{number}")
-    before = handed_over(cluster3)
+    before = forwarded_writes(cluster3)
     prefix = f"import{len(flags)}/"
     for command in (["import", str(source)], ["export", str(target)]):
         subprocess.run(
@@ -302,5 +305,5 @@ def test_an_import_and_an_export_route_unless_told_not_to(
             capture_output=True,
         )
     assert {path.name: path.read_text() for path in target.iterdir()} == {f"{n}": f"{n}" for n in range(WRITES)}
-    handed = handed_over(cluster3) - before
-    assert (handed < WRITES / 3) == is_routed
+    forwarded = forwarded_writes(cluster3) - before
+    assert (forwarded < WRITES / 3) == is_routed

@@ -29,21 +29,21 @@ class Relay:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         node_reader, node_writer = await asyncio.open_connection(self._host, int(self._port))
-        is_doomed = False
+        drops_response = False
 
         async def upstream() -> None:
-            nonlocal is_doomed
+            nonlocal drops_response
             while data := await reader.read(1 << 16):
                 self.sent += data
                 if self.loses_shared_response and data.startswith(b"POST /v1/calls"):
                     self.loses_shared_response = False
-                    is_doomed = True
+                    drops_response = True
                 node_writer.write(data)
             node_writer.close()
 
         forwarding = asyncio.create_task(upstream())
         try:
-            while (data := await node_reader.read(1 << 16)) and not is_doomed:
+            while (data := await node_reader.read(1 << 16)) and not drops_response:
                 await asyncio.sleep(self.delay_s)
                 writer.write(data)
         finally:
@@ -58,10 +58,10 @@ class Relay:
 
 @pytest.fixture
 async def relay(cluster3: ClusterHarness) -> AsyncIterator[Relay]:
-    made = Relay(cluster3.http_address("n1"))
-    server = await asyncio.start_server(made.serve, "127.0.0.1", 0)
-    made.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    yield made
+    started = Relay(cluster3.http_address("n1"))
+    server = await asyncio.start_server(started.serve, "127.0.0.1", 0)
+    started.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    yield started
     server.close()
 
 
@@ -70,15 +70,15 @@ async def test_concurrent_calls_share_requests_and_keep_their_results(relay: Rel
     async with kvstore.connect(relay.url, timeout=30) as client:
         await client.put("large", large)
         await asyncio.gather(*(client.put(f"own/{number}", str(number)) for number in range(60)))
-        *found, absent, big, refused = await asyncio.gather(
+        *found, absent, big, rejected = await asyncio.gather(
             *(client.get(f"own/{number}") for number in range(60)),
             client.get("absent"),
             client.get("large"),
             client.put("own/0", "again", create=True),
             return_exceptions=True,
         )
-    assert [(one.text, one.receipt.level) for one in found] == [(str(number), "strong") for number in range(60)]
-    assert (absent, big.value, type(refused)) == (None, large, kvstore.Exists)
+    assert [(value.text, value.receipt.level) for value in found] == [(str(number), "strong") for number in range(60)]
+    assert (absent, big.value, type(rejected)) == (None, large, kvstore.Exists)
     assert relay.requests < 20
 
 
@@ -100,7 +100,7 @@ async def test_writes_whose_shared_response_is_lost_are_applied_once(relay: Rela
     assert not relay.loses_shared_response
 
 
-async def test_a_cancelled_call_is_not_sent_and_leaves_the_others_alone(relay: Relay) -> None:
+async def test_cancelled_call_is_not_sent_and_does_not_affect_the_others(relay: Relay) -> None:
     async with kvstore.connect(relay.url, timeout=30) as client:
         await client.get("cancel/")
         calls = [asyncio.create_task(client.put(f"cancel/{number}", "x")) for number in range(5)]
@@ -125,7 +125,7 @@ async def test_free_locks_are_acquired_in_shared_requests_and_a_held_one_is_wait
         await asyncio.gather(*(lock.release() for lock in (waiter, *free)))
 
 
-async def test_a_lock_is_not_left_held_by_a_cancelled_call_of_a_shared_request(relay: Relay) -> None:
+async def test_cancelled_call_of_a_shared_request_does_not_leave_its_lock_held(relay: Relay) -> None:
     async with kvstore.connect(relay.url, timeout=30) as client:
         await client.get("cancelled")
         names = [f"cancelled/{number}" for number in range(5)]
@@ -139,7 +139,7 @@ async def test_a_lock_is_not_left_held_by_a_cancelled_call_of_a_shared_request(r
                 pass
 
 
-async def test_a_wait_goes_on_after_a_first_try_that_outlasted_the_timeout(
+async def test_lock_wait_continues_after_a_first_attempt_that_exceeded_the_timeout(
     cluster3: ClusterHarness, relay: Relay
 ) -> None:
     async with kvstore.connect(cluster3.endpoints) as other, kvstore.connect(relay.url, timeout=1) as client:
@@ -155,7 +155,7 @@ async def test_a_wait_goes_on_after_a_first_try_that_outlasted_the_timeout(
         await waiting
 
 
-def test_a_call_cannot_wait_for_a_lock(clients: dict[str, Client]) -> None:
+def test_call_in_a_shared_request_cannot_wait_for_a_lock(clients: dict[str, Client]) -> None:
     body = b64encode(b'{"owner": "me", "wait": "10s"}').decode()
     calls = json.dumps([["POST", "/v1/locks/waited", {"Content-Type": "application/json"}, body]]).encode()
     _, status, _, problem = clients["n1"].call("POST", "/v1/calls", calls, {"Content-Type": "application/json"}).json()
@@ -163,7 +163,7 @@ def test_a_call_cannot_wait_for_a_lock(clients: dict[str, Client]) -> None:
     assert b"cannot wait" in b64decode(problem)
 
 
-async def test_a_slow_call_does_not_hold_up_the_others(relay: Relay) -> None:
+async def test_slow_call_does_not_delay_the_others(relay: Relay) -> None:
     async with kvstore.connect(relay.url, timeout=60) as client:
         version = int((await client.put("slow", "old")).version, 16)
         future_version = f"{version + (1 << 22):016x}"  # The read waits until the key has a newer version.
@@ -193,8 +193,8 @@ async def test_each_call_has_its_own_access_check(tmp_path: Path) -> None:
                 await client.put("app/secret", "x", content_type="text/plain")
             with pytest.raises(kvstore.NotAllowed):  # It has the same headers as those puts, but also reads.
                 await client.getset("app/secret", "y", content_type="text/plain")
-    refused = [isinstance(result, kvstore.NotAllowed) for result in results]
-    assert refused == [False, False, False, True, False, True, True]
+    rejected = [isinstance(result, kvstore.NotAllowed) for result in results]
+    assert rejected == [False, False, False, True, False, True, True]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A standby survives restarts of real nodes, and keeps its place in the queue."""
+"""A standby that waits for a lock survives restarts of real nodes, and keeps its position in the queue."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.http_client import Client
 from tests.support.lock_waiters import until
 
 
-async def has_waiters(client, count):
+async def wait_for_waiters(client, count):
     async def are_queued():
         try:
             return (await client.lock_info("job")).waiters == count
@@ -20,11 +20,14 @@ async def has_waiters(client, count):
     await until(are_queued, f"{count} waiters")
 
 
-async def test_standbys_outlast_an_outage_that_is_longer_than_their_timeout(cluster3, caplog):
+async def test_standbys_keep_their_order_through_an_outage_longer_than_their_timeout(cluster3, caplog):
     elected = []
 
-    async def stand(name, node):
-        async with kvstore.connect_async(cluster3.url(node), timeout=1) as own, own.election("job", candidate=name):
+    async def campaign(name, node):
+        async with (
+            kvstore.connect_async(cluster3.url(node), timeout=1) as standby,
+            standby.election("job", candidate=name),
+        ):
             elected.append(name)
 
     async def has_noticed():
@@ -32,26 +35,26 @@ async def test_standbys_outlast_an_outage_that_is_longer_than_their_timeout(clus
 
     async with kvstore.connect_async(cluster3.endpoints, timeout=30) as client, asyncio.TaskGroup() as tasks:
         async with client.lock("job", ttl=600):
-            tasks.create_task(stand("first", "n1"))
-            await has_waiters(client, 1)
+            tasks.create_task(campaign("first", "n1"))
+            await wait_for_waiters(client, 1)
             arguments = ("lock", "run", "job", "--wait=forever", f"--endpoints={cluster3.url('n3')}", "--", "true")
             command = await asyncio.create_subprocess_exec(*kvstore_command(*arguments), env=clean_environment())
             try:
-                await has_waiters(client, 2)
+                await wait_for_waiters(client, 2)
                 await asyncio.to_thread(cluster3.terminate, "n1")
                 cluster3.kill("n2")
-                await until(has_noticed, "the standby to run out of nodes")
+                await until(has_noticed, "the standby to log that no node is reachable")
                 cluster3.spawn("n1")
                 cluster3.spawn("n2")
                 await asyncio.to_thread(cluster3.wait_ready)
 
                 async def is_in_order():
-                    with_details = Client(cluster3.http_address("n3"))
+                    http = Client(cluster3.http_address("n3"))
                     try:
-                        locks = with_details.call("GET", "/v1/locks?details=true").json().get("locks", [])
+                        locks = http.call("GET", "/v1/locks?details=true").json().get("locks", [])
                     finally:
-                        with_details.close()
-                    return [[one["node"] for one in lock["waiting"]] for lock in locks] == [["n1", "n3"]]
+                        http.close()
+                    return [[waiter["node"] for waiter in lock["waiting"]] for lock in locks] == [["n1", "n3"]]
 
                 await until(is_in_order, "the first standby to be back at the head of the queue")
             except BaseException:

@@ -1,4 +1,4 @@
-"""Watches and sessions on a store that is unreachable or goes back in time, on a file, a node and etcd."""
+"""Watches and sessions when the store is unreachable or is rolled back. Tested on a file, a node and etcd."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Backend:
             copy = shutil.copytree if self.data.is_dir() else shutil.copyfile
             copy(self.data, self.data.with_name("saved"))
 
-    def put_back(self) -> None:
+    def roll_back(self) -> None:
         saved = self.data.with_name("saved")
         with self.stopped():
             if saved.is_dir():
@@ -88,7 +88,7 @@ def follow(watch: kvstore.Watch, mirror: dict[str, str], expected: dict[str, str
             return event
 
 
-def test_a_store_goes_back_in_time(backend: Backend) -> None:
+def test_rollback_resets_watches_and_fails_sessions(backend: Backend) -> None:
     good = {"app/changed": "good", "app/deleted": "good"}
     mirror = {}
     with kvstore.connect(backend.address, timeout=30) as db:
@@ -102,7 +102,7 @@ def test_a_store_goes_back_in_time(backend: Backend) -> None:
             added = session.put("app/added", "bad")
             last = follow(watch, mirror, {"app/changed": "bad", "app/added": "bad"})
 
-            backend.put_back()
+            backend.roll_back()
             follow(watch, mirror, good)
             assert watch.resets == 1
             with pytest.raises(kvstore.VersionLost, match="start a new session"):
@@ -119,7 +119,7 @@ def test_a_store_goes_back_in_time(backend: Backend) -> None:
 
 
 @pytest.mark.parametrize("backend", ["etcd"], indirect=True)
-def test_a_restored_etcd_gives_a_known_version_to_another_value(backend: Backend) -> None:
+def test_watch_resets_when_a_restored_etcd_reuses_a_version(backend: Backend) -> None:
     with kvstore.connect(backend.address, timeout=30) as db:
         db.put("app/key", "first")
         backend.save()
@@ -129,43 +129,45 @@ def test_a_restored_etcd_gives_a_known_version_to_another_value(backend: Backend
             # The watch reads only one batch ahead, so this unread event keeps it from seeing the restore too early.
             db.put("app/key", "unread")
             wait_until(watch._watch._next_batch.done, "the event to be read ahead")
-            backend.put_back()
+            backend.roll_back()
             assert db.put("app/key", "other").version == lost.version
             db.put("app/key", "newest")
-            assert [one.text for one in next_events(watch, 2)] == ["unread", "newest"]
+            assert [change.text for change in next_events(watch, 2)] == ["unread", "newest"]
         with db.watch("app/", values=True, after=event.id) as resumed:
             assert (next_events(resumed)[0].text, resumed.resets) == ("newest", 1)
         with db.watch("app/", values=True, after=event.id.partition("-")[0]) as from_older_release:
             assert (next_events(from_older_release)[0].text, from_older_release.resets) == ("newest", 0)
 
 
-def test_an_outage_is_reported_to_programs_and_in_the_log(backend: Backend, caplog: pytest.LogCaptureFixture) -> None:
+def test_outage_is_reported_to_the_application_and_in_the_log(
+    backend: Backend, caplog: pytest.LogCaptureFixture
+) -> None:
     with (
         kvstore.connect(backend.address, timeout=30) as db,
-        db.watch("app/") as patient,
+        db.watch("app/") as unlimited,
         db.watch("app/", max_outage=0.2) as limited,
         Cli([backend.address]).started("watch", "app/", "--max-outage", "3s") as command,
     ):
         try:
             wait_for_stderr(command, b"watching")
-            assert (patient.is_connected, patient.disconnected_for) == (True, 0)
+            assert (unlimited.is_connected, unlimited.disconnected_for) == (True, 0)
             with backend.stopped():
-                wait_until(lambda: not patient.is_connected, "the outage to be noticed without a call of next()")
+                wait_until(lambda: not unlimited.is_connected, "the outage to be noticed without a call of next()")
                 with pytest.raises(kvstore.Unavailable, match="may be stale"):
                     limited.next(30)
                 wait_for_stderr(command, b"is disconnected and keeps retrying")
                 assert command.wait(30) == 5
                 wait_until(lambda: "is disconnected" in caplog.text, "the warning")
-                assert patient.disconnected_for > 1
+                assert unlimited.disconnected_for > 1
         finally:
             command.kill()
-        wait_until(lambda: patient.is_connected, "the watch to reconnect")
+        wait_until(lambda: unlimited.is_connected, "the watch to reconnect")
         assert ("connected again" in caplog.text, limited.is_connected) == (True, False)
         db.put("app/key", "")
-        assert next_events(patient)[0].key == "app/key"
+        assert next_events(unlimited)[0].key == "app/key"
 
 
-def test_an_absent_key_with_a_version_that_the_store_never_had(backend: Backend) -> None:
+def test_read_of_an_absent_key_at_a_version_the_store_never_had_raises_version_lost(backend: Backend) -> None:
     with kvstore.connect(backend.address, timeout=30) as db:
         db.put("key", "")
         assert db.get("key", at_least=db.delete("key").version) is None
@@ -175,7 +177,7 @@ def test_an_absent_key_with_a_version_that_the_store_never_had(backend: Backend)
         assert (error.value.code, error.value.status in (None, 503)) == ("version-lost", True)
 
 
-def test_a_cluster_is_restored_from_a_backup_at_the_same_address(tmp_path: Path) -> None:
+def test_watch_and_session_notice_a_restore_from_backup_at_the_same_address(tmp_path: Path) -> None:
     mirror = {}
     backup = str(tmp_path / "backup")
     with ClusterHarness(tmp_path, 1, replicas=1) as nodes, kvstore.connect(nodes.endpoints, timeout=30) as db:
@@ -192,7 +194,7 @@ def test_a_cluster_is_restored_from_a_backup_at_the_same_address(tmp_path: Path)
             assert Cli(nodes.endpoints)("restore", backup).code == 0
             follow(watch, mirror, {"app/kept": "good"})
         with closing(Client(nodes.http_address("n1"))) as http:
-            answer = http.call("GET", "/v1/kv/app/added", None, {"KV-Session": session.header})
-        assert (answer.status, answer.json()["code"]) == (409, "version-lost")
-        assert "KV-Session: new" in answer.json()["detail"]
+            response = http.call("GET", "/v1/kv/app/added", None, {"KV-Session": session.header})
+        assert (response.status, response.json()["code"]) == (409, "version-lost")
+        assert "KV-Session: new" in response.json()["detail"]
         assert session.get("app/kept").text == "good", "a restored key has a new, higher version"

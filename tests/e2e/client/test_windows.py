@@ -1,4 +1,4 @@
-"""The client and the command line on a Python that lacks what Windows lacks (see imitated_windows/)."""
+"""The client and the command line on a Python without the names that Windows lacks (see imitated_windows/)."""
 
 from __future__ import annotations
 
@@ -36,21 +36,21 @@ def on_windows(*arguments: object, code: int = 0, **variables: str) -> subproces
     """Run Python with these arguments and check its exit code."""
     environment = clean_environment(PYTHONPATH=IMITATION, **variables)
     command = [sys.executable, *map(str, arguments)]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == code, done.stderr
-    return done
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == code, result.stderr
+    return result
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """Start a node that requires client certificates, and yield the variables of its client."""
-    folder = tmp_path_factory.mktemp("node")
-    authority = Authority(folder / "certificates")
-    own = authority.node("n1")
+    directory = tmp_path_factory.mktemp("node")
+    authority = Authority(directory / "certificates")
+    certificate = authority.node("n1")
     app = authority.client("app")
-    settings = {"TLS_CERT": own.cert, "TLS_KEY": own.key, "TLS_CLIENT_CA": authority.cert}
+    settings = {"TLS_CERT": certificate.cert, "TLS_KEY": certificate.key, "TLS_CLIENT_CA": authority.cert}
     environment = {f"KVSTORE_{name}": str(value) for name, value in settings.items()}
-    nodes = ClusterHarness(folder, 1, replicas=1, environment=environment)
+    nodes = ClusterHarness(directory, 1, replicas=1, environment=environment)
     try:
         nodes.spawn("n1")
         wait_until(lambda: Cli(nodes.endpoints, environment)("health").code == 0, "n1 to be healthy")
@@ -61,21 +61,21 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
         nodes.close()
 
 
-def test_an_application_uses_a_cluster_without_loading_the_storage_engine(node: dict[str, str]) -> None:
+def test_application_uses_a_cluster_without_loading_the_storage_engine(node: dict[str, str]) -> None:
     assert on_windows("-c", APPLICATION, node["KVSTORE_ENDPOINTS"], **node).stdout.split() == []
 
 
-def test_an_application_uses_etcd_without_loading_the_storage_engine(tmp_path: Path) -> None:
+def test_application_uses_etcd_without_loading_the_storage_engine(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1) as etcd:
         assert on_windows("-c", APPLICATION, etcd.address).stdout.split() == []
 
 
-def test_an_application_creates_and_reopens_a_file(tmp_path: Path) -> None:
+def test_application_creates_and_reopens_a_file(tmp_path: Path) -> None:
     for _ in range(2):
         assert "sqlite3" in on_windows("-c", APPLICATION, f"file:{tmp_path}/my app#1.db").stdout
 
 
-def test_commands_that_read_and_write_local_files(node: dict[str, str], tmp_path: Path) -> None:
+def test_commands_read_and_write_local_files(node: dict[str, str], tmp_path: Path) -> None:
     def kvstore(*arguments: object) -> str:
         return on_windows("-m", "kvstore", *arguments, **node).stdout
 
@@ -96,7 +96,7 @@ def test_lock_run_passes_on_the_fence_and_the_exit_code(node: dict[str, str]) ->
     assert int(on_windows("-m", "kvstore", "lock", "run", "job", "--", *command, code=42, **node).stdout) > 0
 
 
-def test_watch_runs_a_command_and_ends_it_when_it_is_stopped(node: dict[str, str]) -> None:
+def test_watch_runs_a_command_and_kills_it_when_terminated(node: dict[str, str]) -> None:
     on_windows("-m", "kvstore", "put", "watched/key", "value", **node)
     script = "import os, sys, time; print(os.getpid(), sys.stdin.read(), flush=True); time.sleep(600)"
     command = [sys.executable, "-m", "kvstore", "watch", "watched/", "--initial", "--", sys.executable, "-c", script]
@@ -116,6 +116,6 @@ def test_help_lists_every_command() -> None:
 
 
 @pytest.mark.parametrize("command", ["serve --name n1", "dev", "demo", "check data", "export out", "verify --local"])
-def test_a_command_that_needs_posix_says_so(command: str) -> None:
+def test_posix_only_command_reports_that_it_needs_linux_or_macos(command: str) -> None:
     (line,) = on_windows("-m", "kvstore", *command.split(), code=2).stderr.splitlines()
     assert "needs Linux or macOS" in line

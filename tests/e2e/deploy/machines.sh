@@ -1,6 +1,6 @@
-# Stand-ins for three machines, for test_production.py: each is a folder below $HOME, named by its address, and paths
-# have lost their first slash. Nodes and backups are real, and started as their units say. Not here: users, packages,
-# confinement, timers, Prometheus.
+# Shell functions that simulate three machines for test_production.py. Each machine is a directory below $HOME, named
+# after its address, and absolute paths are made relative to it. Nodes and backups are real processes, started from
+# their systemd units. Users, packages, sandboxing, timers and Prometheus are not simulated.
 deploy=$PWD/deploy
 
 ssh() (mkdir -p "$HOME/$1"; cd "$HOME/$1"; shift; eval "$*")

@@ -1,4 +1,4 @@
-"""The commands of docs/guides/production.md, and a shell to type them into."""
+"""The code blocks of docs/guides/production.md, and a shell that runs them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.support.deployment_files import ROOT
 
 ADDRESSES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
-"""Of the nodes, on the page and in the samples."""
+"""The example addresses of the nodes, as used in the guide and in the sample configurations."""
 FIRST_STEPS = ("The command line", "The root token")
 APPLICATION = "A token for each application"
 RESTORE = "Restore a backup"
@@ -23,27 +23,31 @@ BLOCKS = {
     for section in re.split(r"^##+ ", (ROOT / "docs/guides/production.md").read_text("utf-8"), flags=re.MULTILINE)
     if "```" in section
 }
-"""By their heading."""
-_PROMPT = "-- done --\n"
+"""The code blocks of the guide, by the heading of their section."""
+_END_MARKER = "-- done --\n"
 
 
-def filled_in(text: str, own: Mapping[str, str]) -> str:
-    """With one's own addresses and paths in the place of the examples."""
-    return re.sub("|".join(map(re.escape, own)), lambda example: own[example[0]], text)
+def substitute(text: str, replacements: Mapping[str, str]) -> str:
+    """Replace the example addresses and paths in the text with the real ones."""
+    return re.sub("|".join(map(re.escape, replacements)), lambda example: replacements[example[0]], text)
 
 
 class Shell:
-    """One bash, which ends at the first command that fails."""
+    """A bash process that keeps its state between commands and exits at the first command that fails."""
 
     def __init__(
-        self, own: Mapping[str, str], environment: Mapping[str, str], folder: Path = ROOT, through: Sequence[str] = ()
+        self,
+        replacements: Mapping[str, str],
+        environment: Mapping[str, str],
+        directory: Path = ROOT,
+        command_prefix: Sequence[str] = (),
     ) -> None:
-        self._own = own
-        self.shown = ""
-        """All that was typed and answered."""
+        self._replacements = replacements
+        self.transcript = ""
+        """All commands and their output so far."""
         self._bash = subprocess.Popen(
-            [*through, "bash", "-euo", "pipefail"],
-            cwd=folder,
+            [*command_prefix, "bash", "-euo", "pipefail"],
+            cwd=directory,
             env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -53,29 +57,29 @@ class Shell:
         )
 
     def __call__(self, commands: str) -> str:
-        """What they write."""
-        commands = filled_in(commands, self._own)
-        said = ""
+        """Run the commands and return their output."""
+        commands = substitute(commands, self._replacements)
+        output = ""
         print(commands)
-        print(f"{{ {commands}\n}} </dev/null; (exit $?); echo {_PROMPT}", file=self._bash.stdin, flush=True)
+        print(f"{{ {commands}\n}} </dev/null; (exit $?); echo {_END_MARKER}", file=self._bash.stdin, flush=True)
         for line in self._bash.stdout or ():
             print(line, end="")
-            said += line
-            if said.endswith(_PROMPT):
-                self.shown += commands + said
-                return said.removesuffix(_PROMPT).strip()
-        raise AssertionError(f"exit code {self._bash.wait()} of:\n{commands}\n{said}")
+            output += line
+            if output.endswith(_END_MARKER):
+                self.transcript += commands + output
+                return output.removesuffix(_END_MARKER).strip()
+        raise AssertionError(f"exit code {self._bash.wait()} of:\n{commands}\n{output}")
 
     def follow(self, *headings: str) -> str:
-        """Types all that stands below these headings."""
+        """Run all code blocks of the guide's sections with these headings, and return their output."""
         return "\n".join(self(block) for heading in headings for block in BLOCKS[heading])
 
     def exit_code(self, command: str) -> int:
-        """Of a command that may fail."""
+        """Run a command that is allowed to fail, and return its exit code."""
         return int(self(f"{command} >/dev/null 2>&1 && echo 0 || echo $?"))
 
     def close(self) -> None:
-        """Ends it, and all that it has started."""
+        """Kill the shell and every process that it started."""
         with suppress(ProcessLookupError):
             os.killpg(self._bash.pid, signal.SIGKILL)
         self._bash.communicate()

@@ -1,4 +1,4 @@
-"""A real nginx or HAProxy on loopback, run from the samples in deploy/proxies/."""
+"""Run a real nginx or HAProxy on the loopback interface, with the sample configuration from deploy/proxies/."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from kvstore.tls.authority import Authority
-from tests.e2e.deploy.production_guide import ADDRESSES, filled_in
+from tests.e2e.deploy.production_guide import ADDRESSES, substitute
 from tests.support.cluster_harness import wait_until
 from tests.support.deployment_files import DEPLOY
 from tests.support.ports import PortBlock
 
-AROUND_NGINX = """
+NGINX_MAIN_CONFIG = """
 daemon off; master_process off; user %s; pid pid; events {}
 http {
     access_log log;
@@ -32,30 +32,36 @@ UNPRIVILEGED_HAPROXY = {"user haproxy": "nbthread 1", "group haproxy": "", "maxc
 
 
 @contextmanager
-def running(name: str, node: str, authority: Authority, folder: Path) -> Iterator[int]:
-    """Its port. The one node stands for all three; the requests that the proxy saw are in folder/log."""
+def running_proxy(name: str, node: str, authority: Authority, directory: Path) -> Iterator[int]:
+    """Run the proxy and yield its port.
+
+    One node stands in for all three nodes of the sample. The proxy logs its requests to the file `log` in `directory`.
+    """
     program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
-        pytest.skip(f"there is no {name} here (apt-get install {name})")
+        pytest.skip(f"{name} is not installed (apt-get install {name})")
     ports = PortBlock()
-    issued = authority.node("proxy")
-    shutil.copy(issued.key, f"{issued.cert}.key")
-    own = {f"{address}:7001": node for address in ADDRESSES} | UNPRIVILEGED_HAPROXY
-    own |= {"*:443": f"127.0.0.1:{ports.base}", f"/etc/{name}/kvstore": str(authority.cert.parent)}
-    own |= {"verifyhost n2": "disabled", "verifyhost n3": "disabled", "500ms": "1h pool-purge-delay 1h"}
+    certificate = authority.node("proxy")
+    shutil.copy(certificate.key, f"{certificate.cert}.key")
+    replacements = {f"{address}:7001": node for address in ADDRESSES} | UNPRIVILEGED_HAPROXY
+    replacements |= {"*:443": f"127.0.0.1:{ports.base}", f"/etc/{name}/kvstore": str(authority.cert.parent)}
+    replacements |= {"verifyhost n2": "disabled", "verifyhost n3": "disabled", "500ms": "1h pool-purge-delay 1h"}
     (sample,) = DEPLOY.glob(f"proxies/{name}.*")
-    (folder / "sample").write_text(filled_in(sample.read_text("utf-8"), own))
-    (folder / "main").write_text(AROUND_NGINX % getpass.getuser())
-    arguments = {"nginx": ["-p", str(folder), "-c", "main", "-e", "stderr"], "haproxy": ["-f", "sample"]}[name]
+    (directory / "sample").write_text(substitute(sample.read_text("utf-8"), replacements))
+    (directory / "main").write_text(NGINX_MAIN_CONFIG % getpass.getuser())
+    arguments = {"nginx": ["-p", str(directory), "-c", "main", "-e", "stderr"], "haproxy": ["-f", "sample"]}[name]
 
-    def listens() -> bool:
-        assert process.poll() is None, f"{name} has ended"
+    def is_listening() -> bool:
+        assert process.poll() is None, f"{name} has exited"
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", ports.base)) == 0
 
-    with (folder / "log").open("ab") as log, subprocess.Popen([program, *arguments], cwd=folder, stdout=log) as process:
+    with (
+        (directory / "log").open("ab") as log,
+        subprocess.Popen([program, *arguments], cwd=directory, stdout=log) as process,
+    ):
         try:
-            wait_until(listens, f"{name} to listen")
+            wait_until(is_listening, f"{name} to listen")
             yield ports.base
         finally:
             process.kill()

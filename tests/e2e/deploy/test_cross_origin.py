@@ -1,4 +1,4 @@
-"""A page from elsewhere, in a real browser, can't write to a node on the same machine that asks for no token."""
+"""In a real browser, a page from another origin cannot write to a local node that requires no token."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.support.headless_browser import browsing, needs_chromium
 from tests.support.http_client import Client
 
 PAGE = Path(__file__).with_name("cross_origin.html")
-WAYS = ("form", "beacon", "no-cors", "no-referrer", "preflight", "mapped", "rebound")
+TECHNIQUES = ("form", "beacon", "no-cors", "no-referrer", "preflight", "mapped", "rebound")
 
 
 @contextmanager
-def site(node: str) -> Iterator[int]:
-    """The port of the page. What is posted there goes to the node as it is, as when a name is bound to it anew."""
+def serve_page(node: str) -> Iterator[int]:
+    """Serve the test page and yield its port. POST requests go to the node unchanged, as after DNS rebinding."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -45,21 +45,24 @@ def site(node: str) -> Iterator[int]:
 @needs_chromium
 @pytest.mark.cluster
 def test_only_pages_of_an_allowed_host_can_write(tmp_path: Path) -> None:
-    refused = {f"{host}-{way}" for host in ("elsewhere.test", "127.0.0.1") for way in WAYS}
-    refused.remove("127.0.0.1-rebound")  # an address can't be bound anew
-    expected = dict.fromkeys(refused, 403) | {"allowed.test-rebound": 201}
+    rejected = {f"{host}-{technique}" for host in ("elsewhere.test", "127.0.0.1") for technique in TECHNIQUES}
+    rejected.remove("127.0.0.1-rebound")  # DNS rebinding does not apply to an IP address
+    expected = dict.fromkeys(rejected, 403) | {"allowed.test-rebound": 201}
     flags = ["--allowed-hosts", "allowed.test", "--log-level", "debug"]
 
-    def answered() -> dict[str, int]:
+    def statuses() -> dict[str, int]:
         events = map(json.loads, re.findall(r".*/v1/locks/.*\n", cluster.log("n1")))
         return {event["path"].removeprefix("/v1/locks/"): event["status"] for event in events}
 
     with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster:
         node = cluster.http_address("n1")
-        with site(node) as port, browsing(f"http://elsewhere.test:{port}/?{node.split(':')[1]}", tmp_path / "profile"):
-            wait_until(lambda: answered().keys() >= expected.keys(), "each attempt to reach the node")
+        with (
+            serve_page(node) as port,
+            browsing(f"http://elsewhere.test:{port}/?{node.split(':')[1]}", tmp_path / "profile"),
+        ):
+            wait_until(lambda: statuses().keys() >= expected.keys(), "each attempt to reach the node")
 
-        assert {name: answered()[name] for name in expected} == expected
+        assert {name: statuses()[name] for name in expected} == expected
         with closing(Client(node)) as client:
             held = [name for name in expected if client.call("GET", f"/v1/locks/{name}").json().get("holders")]
         assert held == ["allowed.test-rebound"]

@@ -1,4 +1,4 @@
-"""Compose, of either generation, on a project of its own whose ports nobody else uses."""
+"""Run `docker compose` or `docker-compose` on a separate project with its own ports."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.deployment_files import ROOT, load_yaml
 from tests.support.ports import PortBlock
 
-GENERATIONS = {"docker compose": ("docker", "compose"), "docker-compose": ("docker-compose",)}
-STAND_IN = "kvstore-test-prometheus:test"
+COMPOSE_COMMANDS = {"docker compose": ("docker", "compose"), "docker-compose": ("docker-compose",)}
+FALLBACK_PROMETHEUS_IMAGE = "kvstore-test-prometheus:test"
 NODES = ("n1", "n2", "n3")
 PROFILES = ("grow", "loadtest", "observability")
 COMMAND_TIMEOUT_S = 900.0
-"""A build installs everything, on a machine that others use."""
+"""The timeout of one command. A build installs all dependencies, possibly on a busy machine."""
 HEALTHY_TIMEOUT_S = 120.0
 PORTS = ("N1_PORT", "N2_PORT", "N3_PORT", "N4_PORT", "N5_PORT", "LOCUST_PORT", "PROMETHEUS_PORT", "GRAFANA_PORT")
 
 
 def run(command: Sequence[str], **variables: str) -> str:
-    """What the command writes to stdout. Raises AssertionError with all that it wrote where it fails."""
-    ended = subprocess.run(
+    """Run the command and return its stdout. If the command fails, raise AssertionError with its output."""
+    result = subprocess.run(
         command,
         cwd=ROOT,
         env=clean_environment(certificates=True, **variables),
@@ -34,12 +34,14 @@ def run(command: Sequence[str], **variables: str) -> str:
         check=False,
         timeout=COMMAND_TIMEOUT_S,
     )
-    assert ended.returncode == 0, f"{' '.join(command)}: exit code {ended.returncode}\n{ended.stdout}\n{ended.stderr}"
-    return ended.stdout
+    assert result.returncode == 0, (
+        f"{' '.join(command)}: exit code {result.returncode}\n{result.stdout}\n{result.stderr}"
+    )
+    return result.stdout
 
 
-def answers(*command: str) -> bool:
-    """Whether the command is there and ends well."""
+def succeeds(*command: str) -> bool:
+    """Return whether the command exists and exits with 0."""
     try:
         return subprocess.run(command, capture_output=True, check=False, timeout=60).returncode == 0
     except OSError:
@@ -47,18 +49,22 @@ def answers(*command: str) -> bool:
 
 
 def prometheus_image() -> str:
-    """That of PROMETHEUS_IMAGE or the pinned one, where it is here or can be pulled; else Debian's program in one."""
+    """Return the name of a usable Prometheus image.
+
+    Use PROMETHEUS_IMAGE or the pinned image if it is present or can be pulled. Otherwise build one from Debian's
+    package.
+    """
     pinned = load_yaml("docker-compose.yml")["services"]["prometheus"]["image"].partition(":-")[2].rstrip("}")
     image = os.environ.get("PROMETHEUS_IMAGE", pinned)
-    if answers("docker", "image", "inspect", image) or answers("docker", "pull", image):
+    if succeeds("docker", "image", "inspect", image) or succeeds("docker", "pull", image):
         return image
-    run(["docker", "build", "-t", STAND_IN, "tests/docker/prometheus"])
-    return STAND_IN
+    run(["docker", "build", "-t", FALLBACK_PROMETHEUS_IMAGE, "tests/e2e/docker/prometheus"])
+    return FALLBACK_PROMETHEUS_IMAGE
 
 
 @dataclass
 class Compose:
-    """One project. Images are called kvstore:test and kvstore-loadtest:test and stay, as a cache."""
+    """One Compose project. Its images, kvstore:test and kvstore-loadtest:test, are kept as a build cache."""
 
     command: Sequence[str]
     ports: PortBlock = field(default_factory=PortBlock)
@@ -70,28 +76,28 @@ class Compose:
         self.variables |= {"KVSTORE_IMAGE": "kvstore:test", "KVSTORE_LOADTEST_IMAGE": "kvstore-loadtest:test"}
 
     def __call__(self, *arguments: str, profiles: Sequence[str] = PROFILES) -> str:
-        """Runs Compose with these profiles, or all; which services are meant stands in the arguments."""
+        """Run Compose with these arguments and profiles (by default all profiles), and return its stdout."""
         options = [part for profile in profiles for part in ("--profile", profile)]
         return run([*self.command, "-p", self.project, *options, *arguments], **self.variables)
 
     def down(self) -> None:
-        """Takes everything away, volumes too."""
+        """Remove the project's containers, networks and volumes."""
         self("down", "-v", "--remove-orphans", "-t", "20")
 
     def url(self, port: str) -> str:
-        """Where that port is on this machine."""
+        """Return the local URL of the published port that the named variable sets."""
         return f"http://127.0.0.1:{self.variables[port]}"
 
     def endpoint(self, node: str) -> str:
-        """A node's address on this machine."""
+        """Return the local URL of a node."""
         return self.url(f"{node.upper()}_PORT")
 
     def containers(self, service: str = "") -> list[str]:
-        """Ids of the service's containers, or all, running or not."""
+        """Return the ids of a service's containers, or of all the project's containers, including stopped ones."""
         return run(["docker", "ps", "-aq", *self._filters(service)]).split()
 
     def leftovers(self) -> list[str]:
-        """Containers, volumes and networks of the project that are still there."""
+        """Return the containers, volumes and networks of the project that still exist."""
         filters = self._filters()
         return [
             *self.containers(),
@@ -106,18 +112,18 @@ class Compose:
         ]
 
     def inspect(self, service: str) -> dict[str, Any]:
-        """What the engine says of the service's only container."""
+        """Return the output of `docker inspect` for the service's only container."""
         (container,) = self.containers(service)
         found: dict[str, Any] = json.loads(run(["docker", "inspect", container]))[0]
         return found
 
     def health(self, service: str) -> str:
-        """What its health check came to."""
+        """Return the health status of the service's container, or "not running"."""
         state = self.inspect(service)["State"]
         return str(state.get("Health", {}).get("Status", "")) if state["Running"] else "not running"
 
     def wait_healthy(self, *nodes: str) -> None:
-        """Waits until these nodes, or all, are healthy."""
+        """Wait until the given services, by default all nodes, are healthy."""
         for node in nodes or NODES:
             wait_until(
                 lambda node=node: self.health(node) == "healthy", f"{node} to be healthy", HEALTHY_TIMEOUT_S, 0.3

@@ -1,4 +1,4 @@
-"""Each alert fires for its trouble, and none on a cluster that is well, as Prometheus itself evaluates them."""
+"""Evaluate the alert rules with promtool: each alert fires for its problem, and none fires on a healthy cluster."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ import pytest
 from tests.support.deployment_files import DEPLOY, alerts, load_yaml
 
 MINUTES = 390
-"""Longer than any rule waits."""
-TROUBLES = {
-    # series: (its first value and its step a minute while all is well, the same in trouble, what fires then)
+"""The length of the simulated series, which is longer than any rule waits before it fires."""
+SERIES = {
+    # series: (healthy values, unhealthy values, alerts that then fire). Values are "start+step per minute".
     "up{}": ("1+0", "0+0", "NodeDown"),
     "kvstore_ready{}": ("1+0", "0+0", "NodeNotReady NoNodeReady"),
     'kvstore_peer_up{peer="n2"}': ("1+0", "0+0", "PeerUnheard"),
     'kvstore_requests_total{level="strong",status="200"}': ("0+1000", "0+1", "RequestsFail"),
     'kvstore_requests_total{level="strong",status="504"}': ("0+1", "0+50", "RequestsFail"),
-    'kvstore_requests_total{status="503"}': ("0+0", "0+60", ""),  # of /readyz
+    'kvstore_requests_total{status="503"}': ("0+0", "0+60", ""),  # responses of /readyz
     'kvstore_lock_requests_total{outcome="quorum-unavailable"}': ("3+0", "0+1", "LocksFail"),
     'kvstore_request_seconds_bucket{level="weak",le="0.5"}': ("0+999", "0+900", "RequestsSlow"),
     'kvstore_request_seconds_bucket{level="weak",le="1.0"}': ("0+1000", None, ""),
@@ -45,56 +45,58 @@ TROUBLES = {
     "kvstore_tls_certificate_expiry_timestamp_seconds{}": ("1e7+0", "1e6+0", "CertificateExpires"),
 }
 BACKUPS = {
-    # what a node says hour by hour: what fires
+    # hourly values of a node's last-backup timestamp: alert that fires
     "1+0x23 86400+0x23": "",  # daily
-    "1+0x23 86400 0+0x22": "",  # and restarted
+    "1+0x23 86400 0+0x22": "",  # daily, and the node restarts
     "1+0x47": "BackupIsOld",
     "1 0+0x46": "BackupIsOld",
-    "0+0x47": "BackupIsOld",  # never
+    "0+0x47": "BackupIsOld",  # never backed up
     "_x30 0+0x17": "",  # a new cluster
 }
 
 
 def case(series: dict[str, str], fired: str, interval: str = "1m", end: str = f"{MINUTES}m") -> dict[str, Any]:
-    """For promtool: with these values, these alerts fire at some time, and no others."""
-    given = [{"series": name.replace("{", '{job="kvstore",instance="n1",'), "values": series[name]} for name in series]
-    question = {
+    """Return a promtool test case in which exactly the alerts in `fired` fire at some time."""
+    input_series = [
+        {"series": name.replace("{", '{job="kvstore",instance="n1",'), "values": series[name]} for name in series
+    ]
+    query = {
         "expr": f'max by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[{end}]))',
         "eval_time": end,
         "exp_samples": [{"labels": f'{{alertname="Kvstore{name}"}}', "value": 1} for name in fired.split()],
     }
-    return {"interval": interval, "input_series": given, "promql_expr_test": [question]}
+    return {"interval": interval, "input_series": input_series, "promql_expr_test": [query]}
 
 
 def cases() -> Iterator[dict[str, Any]]:
-    well = {name: f"{values}x{MINUTES}" for name, (values, _, _) in TROUBLES.items()}
-    yield case(well, "")
-    for name, (_, ill, fired) in TROUBLES.items():
-        if ill:
-            yield case(well | {name: f"{ill}x{MINUTES}"}, fired)
+    healthy = {name: f"{values}x{MINUTES}" for name, (values, _, _) in SERIES.items()}
+    yield case(healthy, "")
+    for name, (_, unhealthy, fired) in SERIES.items():
+        if unhealthy:
+            yield case(healthy | {name: f"{unhealthy}x{MINUTES}"}, fired)
     for values, fired in BACKUPS.items():
         yield case({"kvstore_backup_last_timestamp_seconds{}": values}, fired, "1h", "47h")
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
-def test_alerts_fire_for_their_trouble_and_for_nothing_else(tmp_path: Path) -> None:
+def test_each_alert_fires_for_its_problem_and_for_nothing_else(tmp_path: Path) -> None:
     file = tmp_path / "cases.yml"
     rules = str(DEPLOY / "prometheus/alerts.yml")
     file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": "30m", "tests": list(cases())}))
 
-    ended = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
+    result = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
 
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_every_alert_is_tried_and_says_what_it_means_and_what_to_do() -> None:
-    tried = {f"Kvstore{name}" for _, _, names in TROUBLES.values() for name in names.split()}
+def test_every_alert_is_tested_and_has_a_summary_a_description_and_an_action() -> None:
+    tested = {f"Kvstore{name}" for _, _, names in SERIES.values() for name in names.split()}
 
-    assert {rule["alert"] for rule in alerts()} == tried | {"KvstoreBackupIsOld"}
+    assert {rule["alert"] for rule in alerts()} == tested | {"KvstoreBackupIsOld"}
     assert {rule["labels"]["severity"] for rule in alerts()} == {"warning", "critical"}
     assert all(rule["annotations"].keys() == {"summary", "description", "action"} for rule in alerts())
 
 
 @pytest.mark.parametrize("name", ["prometheus", "production"])
-def test_both_configurations_load_them(name: str) -> None:
+def test_both_prometheus_configurations_load_the_alert_rules(name: str) -> None:
     assert load_yaml(f"deploy/prometheus/{name}.yml")["rule_files"] == ["alerts.yml"]

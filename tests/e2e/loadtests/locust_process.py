@@ -1,4 +1,4 @@
-"""Runs Locust as people do, in a process of its own: it patches the standard library, which no test shall meet."""
+"""Run Locust in a separate process, because its monkey-patching of the standard library must not affect the tests."""
 
 from __future__ import annotations
 
@@ -13,42 +13,42 @@ from tests.support.cluster_harness import clean_environment
 from tests.support.repository import ROOT
 
 LOCUSTFILE = str(ROOT / "loadtests" / "locustfile.py")
-ENDS_S_MAX = 120.0
+RUN_TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True)
-class Ended:
-    """A process that has ended."""
+class LoadTestResult:
+    """The exit code, the output and the verdict of a finished load test."""
 
     code: int
     out: str
     verdict: dict[str, Any]
 
 
-def locust_command(url: str, folder: Path, *arguments: str) -> list[str]:
-    """Locust without its web interface, against these nodes; the verdict goes into the folder."""
-    options = ["--headless", "--only-summary", "--nodes", url, "--verdict", str(folder / "verdict.json")]
+def locust_command(url: str, directory: Path, *arguments: str) -> list[str]:
+    """Return the command that runs Locust headless against `url` and writes its verdict into the directory."""
+    options = ["--headless", "--only-summary", "--nodes", url, "--verdict", str(directory / "verdict.json")]
     return [sys.executable, "-m", "locust", "-f", LOCUSTFILE, *options, "--stop-timeout", "8", *arguments]
 
 
-def run_locust(url: str, folder: Path, *arguments: str) -> Ended:
-    """Waits for its end."""
-    return ended(locust_command(url, folder, *arguments), folder)
+def run_locust(url: str, directory: Path, *arguments: str) -> LoadTestResult:
+    """Run Locust and wait for it to finish."""
+    return run_load_test(locust_command(url, directory, *arguments), directory)
 
 
-def ended(command: list[str], folder: Path) -> Ended:
-    """Runs any command that leaves a verdict in that folder."""
-    done = subprocess.run(
+def run_load_test(command: list[str], directory: Path) -> LoadTestResult:
+    """Run a command that writes verdict.json into the directory, and wait for it to finish."""
+    process = subprocess.run(
         command,
         cwd=ROOT,
         env=clean_environment(),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=ENDS_S_MAX,
+        timeout=RUN_TIMEOUT_S,
         check=False,
     )
-    out = done.stdout + done.stderr
+    out = process.stdout + process.stderr
     print(out)
-    verdict = folder / "verdict.json"
-    return Ended(done.returncode, out, json.loads(verdict.read_text()) if verdict.exists() else {})
+    verdict = directory / "verdict.json"
+    return LoadTestResult(process.returncode, out, json.loads(verdict.read_text()) if verdict.exists() else {})

@@ -1,4 +1,4 @@
-"""`make bench-cases` in short, on real nodes: each kind of request is understood."""
+"""A short run of `make bench-cases` on real nodes, to check that the nodes accept every kind of request it sends."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ GROUPS = ("levels", "locks")
 def test_each_case_is_measured_and_nothing_fails(tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
     options = ("--quick", "--seconds", "0.5", "--beside", "none", "--json", str(file))
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-m", "loadtests.bench", *GROUPS, *options],
         cwd=ROOT, env=clean_environment(), capture_output=True, text=True, timeout=150, check=False,
     )  # fmt: skip
 
-    assert done.returncode == 0, done.stderr
-    figures = json.loads(file.read_text())
-    assert list(figures) == [case.name for case in CASES if case.group in GROUPS]
-    for name, by_side in figures.items():
-        assert name in done.stdout
+    assert process.returncode == 0, process.stderr
+    results = json.loads(file.read_text())
+    assert list(results) == [case.name for case in CASES if case.group in GROUPS]
+    for name, by_side in results.items():
+        assert name in process.stdout
         assert by_side["kvstore"]["per_s"] > 0, name
         assert by_side["kvstore"]["failed"] == 0, name

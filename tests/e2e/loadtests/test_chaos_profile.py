@@ -1,4 +1,4 @@
-"""`make loadtest` in short: real nodes, real Locust with workers, and the files that people read."""
+"""A short run of `make loadtest` with the chaos profile: real nodes, Locust with workers, and the report files."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ import pytest
 
 from loadtests.request_names import is_sent_by
 from loadtests.verdict import LoadTestExitCode
-from tests.e2e.loadtests.locust_process import ended
+from tests.e2e.loadtests.locust_process import run_load_test
 from tests.support.ports import PortBlock
 
 pytestmark = pytest.mark.cluster
 
-ROOMY = '[any]\nfailures_max = 0.5\n[requests."GET /v1/kv [strong]"]\nrequests_min = 1\n'
-"""Other tests share the machine, and time never decides a test."""
+LENIENT_THRESHOLDS = '[any]\nfailures_max = 0.5\n[requests."GET /v1/kv [strong]"]\nrequests_min = 1\n'
+"""Thresholds without latency limits, so that other tests on the same machine cannot make this one fail."""
 
 
-def test_nodes_are_killed_promises_hold_and_the_report_is_by_level(tmp_path: Path) -> None:
+def test_guarantees_hold_while_nodes_are_killed_and_the_report_lists_each_consistency_level(tmp_path: Path) -> None:
     ports = PortBlock()
     thresholds = tmp_path / "thresholds.toml"
-    thresholds.write_text(ROOMY)
+    thresholds.write_text(LENIENT_THRESHOLDS)
     options = ("--profile", "chaos", "--time", "10s", "--users", "12", "--base-port", str(ports.base))
     try:
-        done = ended(
+        result = run_load_test(
             [sys.executable, "-m", "loadtests", *options, "--report", str(tmp_path), "--thresholds", str(thresholds)],
             tmp_path,
         )
     finally:
         ports.release()
 
-    assert "is killed (SIGKILL" in done.out
-    assert "is back" in done.out
-    assert [finding["verdict"] for finding in done.verdict["findings"]] == ["held"]
-    assert done.code == LoadTestExitCode.PASSED
-    assert str(tmp_path / "report.html") in done.out
+    assert "is killed (SIGKILL" in result.out
+    assert "is back" in result.out
+    assert [finding["verdict"] for finding in result.verdict["findings"]] == ["held"]
+    assert result.code == LoadTestExitCode.PASSED
+    assert str(tmp_path / "report.html") in result.out
     html = (tmp_path / "report.html").read_text()
     rows = {(row["Type"], row["Name"]) for row in csv.DictReader((tmp_path / "stats_stats.csv").open())}
     for level in ("strong", "weak", "eventual"):

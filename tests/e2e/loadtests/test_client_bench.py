@@ -15,12 +15,12 @@ pytestmark = pytest.mark.cluster
 
 def run(command: str, **variables: str) -> tuple[str, list[list[str]]]:
     """Return the caption and the table's rows without the headings."""
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-m", *command.split()],
         cwd=ROOT, env=clean_environment(**variables), capture_output=True, text=True, timeout=150, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    caption, _, _, _, *lines = done.stdout.strip().splitlines()
+    assert process.returncode == 0, process.stderr
+    caption, _, _, _, *lines = process.stdout.strip().splitlines()
     return caption, [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
 

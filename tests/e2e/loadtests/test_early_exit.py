@@ -1,4 +1,4 @@
-"""How a load test ends before its time: by a signal, or before it has begun. Nobody is left over."""
+"""A load test that is interrupted or cannot start reports the reason and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ import psutil
 import pytest
 
 from loadtests.verdict import LoadTestExitCode, read_verdict
-from tests.e2e.loadtests.locust_process import ENDS_S_MAX, ROOT, locust_command, run_locust
+from tests.e2e.loadtests.locust_process import ROOT, RUN_TIMEOUT_S, locust_command, run_locust
 from tests.support.cluster_harness import clean_environment, is_running, wait_until
 from tests.support.ports import PortBlock
 
-NOBODY = "http://127.0.0.1:9"
-"""No node is needed where no test begins."""
+UNUSED_URL = "http://127.0.0.1:9"
+"""The address for runs that fail before they send a request. No node listens there."""
 
 
 @contextmanager
-def begun(command: list[str]) -> Iterator[subprocess.Popen[str]]:
-    """The command in a process group of its own, which is gone afterwards."""
+def started(command: list[str]) -> Iterator[subprocess.Popen[str]]:
+    """Run the command in a new process group, and kill the group when the block ends."""
     with subprocess.Popen(
         command,
         cwd=ROOT,
@@ -44,18 +44,18 @@ def begun(command: list[str]) -> Iterator[subprocess.Popen[str]]:
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def locusts(text: str) -> list[int]:
-    """The Locust processes that run with this text in their command line."""
+def locust_pids(text: str) -> list[int]:
+    """Return the pids of the Locust processes that have the text in their command line."""
     found = []
     for process in psutil.process_iter(["cmdline"]):
-        words = process.info["cmdline"] or []
-        if "locust" in words and text in " ".join(words) and is_running(process.pid):
+        arguments = process.info["cmdline"] or []
+        if "locust" in arguments and text in " ".join(arguments) and is_running(process.pid):
             found.append(process.pid)
     return found
 
 
-def has_counted(history: Path) -> bool:
-    """Whether the master has heard of requests from its workers."""
+def has_recorded_requests(history: Path) -> bool:
+    """Return whether the Locust master has recorded any request from its workers."""
     if not history.exists():
         return False
     with history.open() as rows:
@@ -63,18 +63,20 @@ def has_counted(history: Path) -> bool:
 
 
 @pytest.mark.cluster
-def test_an_interrupted_run_still_reports_and_leaves_nobody(tmp_path: Path) -> None:
+def test_interrupted_run_writes_its_report_and_leaves_no_process(tmp_path: Path) -> None:
     ports = PortBlock()
     options = ["--profile", "soak", "--time", "10m", "--users", "4", "--base-port", str(ports.base)]
     try:
-        with begun([sys.executable, "-m", "loadtests", *options, "--report", str(tmp_path)]) as process:
-            wait_until(lambda: has_counted(tmp_path / "stats_stats_history.csv"), "requests in Locust's report")
-            process.terminate()  # which it takes as Ctrl-C
-            out, _ = process.communicate(timeout=ENDS_S_MAX)
+        with started([sys.executable, "-m", "loadtests", *options, "--report", str(tmp_path)]) as process:
+            wait_until(
+                lambda: has_recorded_requests(tmp_path / "stats_stats_history.csv"), "requests in Locust's report"
+            )
+            process.terminate()  # the load test treats SIGTERM like Ctrl-C
+            out, _ = process.communicate(timeout=RUN_TIMEOUT_S)
 
-            assert locusts(str(tmp_path)) == []
+            assert locust_pids(str(tmp_path)) == []
     finally:
-        for pid in locusts(str(tmp_path)):  # they have a group of their own
+        for pid in locust_pids(str(tmp_path)):  # Locust runs in its own process group
             os.kill(pid, signal.SIGKILL)
         ports.release()
 
@@ -87,34 +89,34 @@ def test_an_interrupted_run_still_reports_and_leaves_nobody(tmp_path: Path) -> N
     assert str(tmp_path / "report.html") in out
 
 
-def test_workers_end_with_a_master_that_cannot_have_its_port(tmp_path: Path) -> None:
+def test_workers_exit_when_the_master_cannot_bind_its_port(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         distributed = ["--processes", "2", "--master-bind-host", "127.0.0.1", "--master-bind-port", port]
-        with begun(locust_command(NOBODY, tmp_path, *distributed, "--master-port", port)) as process:
-            out, _ = process.communicate(timeout=ENDS_S_MAX)  # until the last of them has closed it
+        with started(locust_command(UNUSED_URL, tmp_path, *distributed, "--master-port", port)) as process:
+            out, _ = process.communicate(timeout=RUN_TIMEOUT_S)  # returns once all workers have closed the pipe
 
     assert process.returncode
     assert "Address already in use" in out
 
 
 @pytest.mark.parametrize(
-    ("text", "option", "said"),
+    ("text", "option", "message"),
     [
         ("[any", [], "Invalid thresholds file"),
         ('[requests."GET /v1/kv [srtong]"]', [], 'Did you mean "GET /v1/kv [strong]"?'),
         ("", ["--threshold-profile", "choas"], 'Unknown profile "choas"'),
     ],
 )
-def test_thresholds_that_mean_nothing_are_refused_in_a_line(
-    tmp_path: Path, text: str, option: list[str], said: str
+def test_invalid_thresholds_are_rejected_with_a_one_line_error(
+    tmp_path: Path, text: str, option: list[str], message: str
 ) -> None:
     thresholds = tmp_path / "thresholds.toml"
     thresholds.write_text(text)
 
-    ended = run_locust(NOBODY, tmp_path, "--thresholds", str(thresholds), *option)
+    result = run_locust(UNUSED_URL, tmp_path, "--thresholds", str(thresholds), *option)
 
-    assert ended.code == 1
-    assert ended.verdict == {}
-    assert said in next(line for line in ended.out.splitlines() if line.startswith("--thresholds: "))
-    assert "Traceback" not in ended.out
+    assert result.code == 1
+    assert result.verdict == {}
+    assert message in next(line for line in result.out.splitlines() if line.startswith("--thresholds: "))
+    assert "Traceback" not in result.out

@@ -1,4 +1,4 @@
-"""Load on nodes that lie: a load test that can't fail proves nothing."""
+"""The load test detects a node that loses writes, which shows that its correctness check can fail."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ import pytest
 
 from loadtests.verdict import LoadTestExitCode
 from tests.e2e.loadtests.locust_process import run_locust
-from tests.e2e.verify.faulty_node import WrongNode
+from tests.e2e.verify.faulty_node import FaultyNode
 from tests.support.cluster_harness import ClusterHarness
 
 pytestmark = pytest.mark.cluster
 
 
-def test_a_lie_outweighs_a_broken_threshold_and_both_are_told(tmp_path: Path) -> None:
+def test_violation_decides_the_exit_code_and_a_missed_threshold_is_also_reported(tmp_path: Path) -> None:
     thresholds = tmp_path / "thresholds.toml"
     thresholds.write_text("[any]\np95_ms = 0.000001")
     users = ("-u", "4", "-r", "4", "-t", "5s", "--thresholds", str(thresholds), "HotKeyUser")
     with (
-        ClusterHarness(tmp_path / "honest", 1, replicas=1) as node,
-        WrongNode(node.url("n1"), "lost-write") as wrong,
+        ClusterHarness(tmp_path / "node", 1, replicas=1) as node,
+        FaultyNode(node.url("n1"), "lost-write") as faulty,
     ):
-        ended = run_locust(wrong.url, tmp_path, *users)
+        result = run_locust(faulty.url, tmp_path, *users)
 
-    assert ended.code == LoadTestExitCode.VIOLATED
-    assert [finding["verdict"] for finding in ended.verdict["findings"]] == ["violated"]
-    assert "failed: p95_ms" in ended.out
+    assert result.code == LoadTestExitCode.VIOLATED
+    assert [finding["verdict"] for finding in result.verdict["findings"]] == ["violated"]
+    assert "failed: p95_ms" in result.out

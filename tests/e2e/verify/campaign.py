@@ -1,11 +1,11 @@
-"""The matrix: every workload under every fault, on real processes, and a table at the end.
+"""Run every workload under every fault on real processes, and print the results as a table (the fault matrix).
 
     python -m tests.e2e.verify.campaign                     each fault alone for 20 s, all workloads at once
-    python -m tests.e2e.verify.campaign --time 30 --apart   each fault with each workload by itself
+    python -m tests.e2e.verify.campaign --time 30 --apart   each fault with each workload separately
     python -m tests.e2e.verify.campaign --faults kill,wipe --nodes 5 --markdown matrix.md
 
-Exit code 9 if a promise was broken, 1 if a fault was not seen to act or something is undecided, else 0. The histories
-of runs that were not valid are kept, and named.
+The exit code is 9 if a guarantee was violated, 1 if a fault had no observed effect or a verdict is undecided, and 0
+otherwise. The histories of runs that were not valid are kept, and their paths are printed.
 """
 
 from __future__ import annotations
@@ -35,63 +35,64 @@ from kvstore.tools.verify.runs import RunResult, run_local
 TIME_S = 20.0
 MINUTES = 120.0
 TOGETHER_S = 6.0
-"""For each fault where all act in one run, at least."""
-MARKS = {"valid": "valid", "violated": "**VIOLATED**", "undecided": "undecided", "": "-"}
-WORST = ("violated", "undecided", "valid", "")
+"""The minimum time per fault in the run that combines all faults."""
+VERDICT_LABELS = {"valid": "valid", "violated": "**VIOLATED**", "undecided": "undecided", "": "-"}
+WORST_FIRST = ("violated", "undecided", "valid", "")
 TOGETHER = "all at once"
 
-Say = Callable[[str], None]
+Log = Callable[[str], None]
 
 
 @dataclass
 class Row:
-    """What came of one fault."""
+    """The results of the runs with one fault."""
 
     fault: str
     verdicts: dict[str, str] = field(default_factory=dict)
-    """Workload -> verdict."""
+    """The verdict of each workload."""
     operations: int = 0
     unknown: int = 0
     failed: int = 0
     slowed: int = 0
-    seen: list[str] = field(default_factory=list)
-    missed: list[str] = field(default_factory=list)
-    """Faults that were not seen to act."""
-    owed: list[str] = field(default_factory=list)
-    kept: list[str] = field(default_factory=list)
-    """Folders of runs that somebody should look at."""
-    was_run: bool = True
-    """False where the time was over before its end."""
+    evidence: list[str] = field(default_factory=list)
+    """What was observed of each fault, such as a node being reported down."""
+    unobserved_faults: list[str] = field(default_factory=list)
+    """The faults that had no observed effect."""
+    liveness_failures: list[str] = field(default_factory=list)
+    kept_directories: list[str] = field(default_factory=list)
+    """The directories of the runs that need investigation."""
+    is_complete: bool = True
+    """False if the time limit was reached before the runs finished."""
 
-    def worse(self, workload: str, verdict: str) -> None:
-        """Notes a verdict; the worst counts."""
-        self.verdicts[workload] = min(verdict, self.verdicts.get(workload, ""), key=WORST.index)
+    def record_verdict(self, workload: str, verdict: str) -> None:
+        """Record a verdict for the workload, unless a worse one is already recorded."""
+        self.verdicts[workload] = min(verdict, self.verdicts.get(workload, ""), key=WORST_FIRST.index)
 
 
-class Silent:
-    """A Watcher who says only what went wrong."""
+class SilentProgress:
+    """A progress reporter that prints nothing, because the final table has the results."""
 
     def print_line(self, text: str) -> None:
-        """Nothing: the table tells."""
+        """Discard the line."""
 
     def show(self, text: str, done: float, total: float) -> None:
-        """Nothing either."""
+        """Discard the progress update."""
 
 
 def verdicts_of(history: History, workloads: Sequence[str]) -> dict[str, str]:
-    """Each workload judged by itself."""
-    told = {}
+    """Check the history of each workload separately, and return the verdicts."""
+    verdicts = {}
     for workload in workloads:
-        mine = History(operation for operation in history if operation.extra.get("workload") == workload)
-        told[workload] = str(judge(mine).verdict)
-    return told
+        operations = History(operation for operation in history if operation.extra.get("workload") == workload)
+        verdicts[workload] = str(judge(operations).verdict)
+    return verdicts
 
 
 async def run_one(options: argparse.Namespace, faults: Sequence[str], workloads: Sequence[str], row: Row) -> None:
-    """One run of one cluster, noted in its row."""
-    folder = Path(tempfile.mkdtemp(prefix="kvstore-campaign-"))
+    """Run the workloads and faults on a new cluster, and add the results to the row."""
+    directory = Path(tempfile.mkdtemp(prefix="kvstore-campaign-"))
     plan = RunPlan(
-        folder,
+        directory,
         max(options.time, TOGETHER_S * len(faults)),
         workloads=workloads,
         rate=options.rate,
@@ -100,35 +101,35 @@ async def run_one(options: argparse.Namespace, faults: Sequence[str], workloads:
         faults=faults,
     )
     try:
-        result = await run_local(plan, Silent())
+        result = await run_local(plan, SilentProgress())
     except ClusterFailed as failed:
-        row.owed.append(f"the cluster did not come about: {failed}")
-        row.kept.append(str(folder))
+        row.liveness_failures.append(f"the cluster failed to start: {failed}")
+        row.kept_directories.append(str(directory))
         return
     verdicts = verdicts_of(result.history, workloads)
     for workload, verdict in verdicts.items():
-        row.worse(workload, verdict)
-    note(result, row)
+        row.record_verdict(workload, verdict)
+    add_result(result, row)
     if set(verdicts.values()) == {"valid"} and not result.liveness_failures:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     else:
-        row.kept.append(str(folder))
+        row.kept_directories.append(str(directory))
 
 
-def note(result: RunResult, row: Row) -> None:
-    """What was done and felt."""
+def add_result(result: RunResult, row: Row) -> None:
+    """Add the operation counts of a run and the effects of its faults to the row."""
     row.operations += len(result.history)
     row.unknown += sum(operation.outcome == "unknown" for operation in result.history)
     row.failed += sum(fault.failed_operations for fault in result.faults)
     row.slowed += sum(fault.slow_operations for fault in result.faults)
-    row.missed += result.unobserved_faults
-    row.owed += result.liveness_failures
-    row.seen += result.notes
-    row.seen += [fault.evidence or fault.skip_reason or "nothing" for fault in result.faults]
+    row.unobserved_faults += result.unobserved_faults
+    row.liveness_failures += result.liveness_failures
+    row.evidence += result.notes
+    row.evidence += [fault.evidence or fault.skip_reason or "nothing" for fault in result.faults]
 
 
-async def matrix(options: argparse.Namespace, say: Say) -> list[Row]:
-    """Runs all of it, or as much as there is time for."""
+async def run_matrix(options: argparse.Namespace, log: Log) -> list[Row]:
+    """Run each fault until the time limit is reached, and return one row per fault."""
     kinds = parse_fault_kinds(options.faults)
     cells: list[tuple[str, list[str]]] = [("none", []), *((kind, [kind]) for kind in kinds), (TOGETHER, kinds)]
     rows = []
@@ -137,64 +138,71 @@ async def matrix(options: argparse.Namespace, say: Say) -> list[Row]:
         row = Row(name)
         try:
             async with asyncio.timeout_at(end_s):
-                for workloads in [[one] for one in options.workloads] if options.apart else [list(options.workloads)]:
+                for workloads in (
+                    [[workload] for workload in options.workloads] if options.apart else [list(options.workloads)]
+                ):
                     await run_one(options, faults, workloads, row)
         except TimeoutError:
             if asyncio.get_running_loop().time() < end_s:
                 raise
-            row.was_run = False
+            row.is_complete = False
         rows.append(row)
-        say(f"{name}: {', '.join(f'{one} {verdict}' for one, verdict in row.verdicts.items())}; {told(row)}")
+        verdicts = ", ".join(f"{workload} {verdict}" for workload, verdict in row.verdicts.items())
+        log(f"{name}: {verdicts}; {describe_effect(row)}")
     return rows
 
 
-def told(row: Row) -> str:
-    """What was seen of the fault, and what was owed."""
-    if not row.was_run:
-        seen = "NOT RUN TO ITS END: the time was over"
+def describe_effect(row: Row) -> str:
+    """Describe the observed effect of the row's fault, and any liveness failures."""
+    if not row.is_complete:
+        effect = "INCOMPLETE: the time limit was reached"
     elif row.fault == "none":
-        seen = "no fault"
+        effect = "no fault"
     elif row.fault == TOGETHER:
-        seen = f"NOT SEEN TO ACT: {', '.join(row.missed)}" if row.missed else "all were seen to act"
+        effect = (
+            f"NO EFFECT OBSERVED: {', '.join(row.unobserved_faults)}"
+            if row.unobserved_faults
+            else "all faults had an observed effect"
+        )
     else:
-        first = row.seen[0] if row.seen else "nothing"
-        seen = f"NOT SEEN TO ACT: {first}" if row.missed else first
-    return "; ".join([seen, *row.owed])
+        first = row.evidence[0] if row.evidence else "nothing"
+        effect = f"NO EFFECT OBSERVED: {first}" if row.unobserved_faults else first
+    return "; ".join([effect, *row.liveness_failures])
 
 
 def cells_of(row: Row, workloads: Sequence[str]) -> Iterator[str]:
-    """A row of the table."""
+    """Yield the table cells of a row."""
     yield row.fault
-    yield from (MARKS[row.verdicts.get(one, "")] for one in workloads)
+    yield from (VERDICT_LABELS[row.verdicts.get(workload, "")] for workload in workloads)
     yield from (f"{number:,}" for number in (row.operations, row.unknown, row.failed, row.slowed))
-    yield told(row)
+    yield describe_effect(row)
 
 
 def columns(workloads: Sequence[str]) -> list[str]:
-    """The table's head."""
-    return ["fault", *workloads, "calls", "unknown", "failed", "slowed", "seen"]
+    """Return the column headings of the table."""
+    return ["fault", *workloads, "calls", "unknown", "failed", "slowed", "observed effect"]
 
 
-def markdown(rows: Sequence[Row], options: argparse.Namespace, line: str) -> str:
-    """The table for people who read it later."""
-    head = columns(options.workloads)
-    lines = [f"{line}.", "", f"| {' | '.join(head)} |", f"|{'---|' * len(head)}"]
+def markdown(rows: Sequence[Row], options: argparse.Namespace, title: str) -> str:
+    """Return the table as Markdown."""
+    headings = columns(options.workloads)
+    lines = [f"{title}.", "", f"| {' | '.join(headings)} |", f"|{'---|' * len(headings)}"]
     lines += [f"| {' | '.join(cell.replace('|', '/') for cell in cells_of(row, options.workloads))} |" for row in rows]
     return "\n".join(lines) + "\n"
 
 
-def line_of(options: argparse.Namespace) -> str:
-    """What is run, and when: taken before it begins, for a commit may follow meanwhile."""
+def make_title(options: argparse.Namespace) -> str:
+    """Return the table's title: the time, the commit and the options. Call this before the run, as HEAD may move."""
     when = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC")
     commit = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False)
-    how = "each workload alone" if options.apart else "all workloads at once"
-    where = f"commit {commit.stdout.strip() or 'unknown'}"
-    return f"{when}, {where}: {options.nodes} nodes, {options.time:g} s for each fault, {how}, seed {options.seed}"
+    mode = "each workload alone" if options.apart else "all workloads at once"
+    revision = f"commit {commit.stdout.strip() or 'unknown'}"
+    return f"{when}, {revision}: {options.nodes} nodes, {options.time:g} s for each fault, {mode}, seed {options.seed}"
 
 
-def show(rows: Sequence[Row], options: argparse.Namespace, line: str) -> None:
-    """The table at a terminal."""
-    table = Table(title=line, title_justify="left", box=None, pad_edge=False)
+def print_table(rows: Sequence[Row], options: argparse.Namespace, title: str) -> None:
+    """Print the table."""
+    table = Table(title=title, title_justify="left", box=None, pad_edge=False)
     for name in columns(options.workloads):
         table.add_column(name, justify="right" if name in {"calls", "unknown", "failed", "slowed"} else "left")
     for row in rows:
@@ -203,17 +211,17 @@ def show(rows: Sequence[Row], options: argparse.Namespace, line: str) -> None:
     Console(width=width, markup=False, highlight=False).print(table)
 
 
-def code_of(rows: Sequence[Row]) -> ExitCode:
-    """How it ended."""
+def exit_code(rows: Sequence[Row]) -> ExitCode:
+    """Return the exit code for the worst result among the rows."""
     verdicts = {verdict for row in rows for verdict in row.verdicts.values()}
-    if "violated" in verdicts or any(row.owed for row in rows):
+    if "violated" in verdicts or any(row.liveness_failures for row in rows):
         return ExitCode.VIOLATION
-    all_acted = all(row.was_run and not row.missed for row in rows)
-    return ExitCode.DONE if verdicts == {"valid"} and all_acted else ExitCode.UNEXPECTED
+    all_observed = all(row.is_complete and not row.unobserved_faults for row in rows)
+    return ExitCode.DONE if verdicts == {"valid"} and all_observed else ExitCode.UNEXPECTED
 
 
-def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
-    """What the person wants."""
+def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespace:
+    """Parse the command-line arguments."""
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.verify.campaign", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--time", type=float, default=TIME_S, help="seconds for each fault")
@@ -222,24 +230,27 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--rate", type=float, default=150.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--minutes", type=float, default=MINUTES, help="for all of it; what is not run then is told")
-    parser.add_argument("--apart", action="store_true", help="each workload alone")
+    parser.add_argument("--minutes", type=float, default=MINUTES, help="time limit for the whole matrix")
+    parser.add_argument("--apart", action="store_true", help="run each workload separately")
     parser.add_argument("--markdown", type=Path, help="where to write the table")
     return parser.parse_args(arguments)
 
 
 def main() -> int:
-    """Runs the matrix; the exit code."""
-    options = parsed()
-    line = line_of(options)
-    rows = asyncio.run(matrix(options, lambda text: print(text, file=sys.stderr, flush=True)))
-    show(rows, options, line)
+    """Run the fault matrix and return the exit code."""
+    options = parse_arguments()
+    title = make_title(options)
+    rows = asyncio.run(run_matrix(options, lambda text: print(text, file=sys.stderr, flush=True)))
+    print_table(rows, options, title)
     if options.markdown is not None:
-        options.markdown.write_text(markdown(rows, options, line))
+        options.markdown.write_text(markdown(rows, options, title))
     for row in rows:
-        for folder in row.kept:
-            print(f"{row.fault}: look at {folder} (kvstore verify --history {folder}/history.jsonl)", file=sys.stderr)
-    return code_of(rows)
+        for directory in row.kept_directories:
+            print(
+                f"{row.fault}: look at {directory} (kvstore verify --history {directory}/history.jsonl)",
+                file=sys.stderr,
+            )
+    return exit_code(rows)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A node that lies: HTTP in front of a real one, with one flaw. `verify` must notice each."""
+"""An HTTP proxy that makes a real node appear to have one deliberate bug. `kvstore verify` must detect each bug."""
 
 from __future__ import annotations
 
@@ -13,34 +13,39 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-OFTEN = 0.3
-"""How often it lies where it could; the first time it surely does, or a slow machine might see an honest run."""
-HOP = {"content-length", "transfer-encoding", "connection", "host", "keep-alive"}
-FLAWS = (
+INJECTION_RATE = 0.3
+"""The probability that the proxy misbehaves when it has the chance. It always takes the first chance, because otherwise
+a short run on a slow machine might see no misbehaviour.
+"""
+HOP_BY_HOP_HEADERS = {"content-length", "transfer-encoding", "connection", "host", "keep-alive"}
+BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
     "lost-event", "late-event", "older-version",
 )  # fmt: skip
 
 
-class WrongNode:
-    """Passes requests on to a real node and, now and then, lies. A context manager with a thread of its own."""
+class FaultyNode:
+    """A proxy that forwards requests to a real node and sometimes injects its bug.
 
-    def __init__(self, target: str, flaw: str) -> None:
-        """target: the real node, http://HOST:PORT."""
-        assert flaw in FLAWS
+    The proxy is a context manager and runs in its own thread. `injections` counts how often it has misbehaved.
+    """
+
+    def __init__(self, target: str, bug: str) -> None:
+        """Create a proxy for the node at the URL `target`, with one of the bugs in `BUGS`."""
+        assert bug in BUGS
         self._target = target
-        self._flaw = flaw
-        self._dice = random.Random(5)
-        self._old: dict[str, web.Response] = {}
-        self._granted = 0
-        self._held: set[str] = set()
+        self._bug = bug
+        self._random = random.Random(5)
+        self._first_reads: dict[str, web.Response] = {}
+        self._highest_fence = 0
+        self._held_locks: set[str] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self.lies = 0
+        self.injections = 0
         self.url = ""
 
-    def __enter__(self) -> WrongNode:
+    def __enter__(self) -> FaultyNode:
         self._thread.start()
         asyncio.run_coroutine_threadsafe(self._start(), self._loop).result(10)
         return self
@@ -71,122 +76,128 @@ class WrongNode:
             return await self._stream(request)
         if request.path == "/v1/txn":
             return await self._transact(request, json.loads(body))
-        if request.path.startswith("/v1/incr/") and self._errs("double-increment"):
-            await self._pass_on(request, body)
-        if (lie := self._lie(request)) is not None and self._is_time_to_lie():
-            return lie(request, body)
-        answer = await self._pass_on(request, body)
-        counted = self._flaw == "double-count" and self._is_count(request) and answer.status == 200
-        if counted and self._is_time_to_lie():
-            await self._count_again(request, body)
-        return answer
+        if request.path.startswith("/v1/incr/") and self._injects("double-increment"):
+            await self._forward(request, body)
+        if (fake := self._faker_for(request)) is not None and self._should_inject():
+            return fake(request, body)
+        response = await self._forward(request, body)
+        counted = self._bug == "double-count" and self._is_counter_write(request) and response.status == 200
+        if counted and self._should_inject():
+            await self._increment_again(request, body)
+        return response
 
-    async def _transact(self, request: web.BaseRequest, asked: dict[str, Any]) -> web.Response:
-        async def run(**instead: Any) -> web.Response:
-            return await self._pass_on(request, json.dumps(asked | instead).encode())
+    async def _transact(self, request: web.BaseRequest, transaction: dict[str, Any]) -> web.Response:
+        async def run(**overrides: Any) -> web.Response:
+            return await self._forward(request, json.dumps(transaction | overrides).encode())
 
-        operations = asked["operations"]
-        if self._flaw == "older-version":
+        operations = transaction["operations"]
+        if self._bug == "older-version":
             return web.json_response({"code": "no-such-route"}, status=404)
         if operations[0]["op"] == "get":
-            if self._errs("torn-snapshot"):
-                parts = [json.loads((await run(operations=[one])).text or "") for one in operations]
+            if self._injects("torn-snapshot"):
+                parts = [json.loads((await run(operations=[operation])).text or "") for operation in operations]
                 return web.json_response({"results": [part["results"][0] for part in parts]})
-        elif self._errs("half-transaction"):
+        elif self._injects("half-transaction"):
             return await run(operations=operations[1:])
-        answer = await run()
-        if answer.status == 412 and self._errs("no-compare"):
+        response = await run()
+        if response.status == 412 and self._injects("no-compare"):
             return await run(compare=[])
-        if answer.status == 412 and self._errs("refused-but-applied"):
+        if response.status == 412 and self._injects("refused-but-applied"):
             await run(compare=[])
-        return answer
+        return response
 
     async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
-        async with self._session.get(self._target + request.raw_path) as answer:
-            passed = web.StreamResponse(status=answer.status, headers={"Content-Type": answer.content_type})
-            await passed.prepare(request)
-            before = b""
-            while block := await answer.content.readuntil(b"\n\n"):
+        async with self._session.get(self._target + request.raw_path) as response:
+            forwarded = web.StreamResponse(status=response.status, headers={"Content-Type": response.content_type})
+            await forwarded.prepare(request)
+            previous_event = b""
+            while block := await response.content.readuntil(b"\n\n"):
                 if b"data:" not in block:
-                    await passed.write(block)
-                elif not self._errs("lost-event"):
-                    await passed.write(block + before * self._errs("late-event"))
-                    before = block
-        return passed
+                    await forwarded.write(block)
+                elif not self._injects("lost-event"):
+                    await forwarded.write(block + previous_event * self._injects("late-event"))
+                    previous_event = block
+        return forwarded
 
-    def _errs(self, flaw: str) -> bool:
-        return self._flaw == flaw and self._is_time_to_lie()
+    def _injects(self, bug: str) -> bool:
+        return self._bug == bug and self._should_inject()
 
-    def _is_time_to_lie(self) -> bool:
-        is_time = not self.lies or self._dice.random() < OFTEN
-        self.lies += is_time
-        return is_time
+    def _should_inject(self) -> bool:
+        should_inject = not self.injections or self._random.random() < INJECTION_RATE
+        self.injections += should_inject
+        return should_inject
 
-    async def _pass_on(self, request: web.BaseRequest, body: bytes) -> web.Response:
-        headers = {name: value for name, value in request.headers.items() if name.lower() not in HOP}
-        if "Idempotency-Key" in headers and self._errs("forgotten-key"):
-            headers["Idempotency-Key"] += f"-{self.lies}"
+    async def _forward(self, request: web.BaseRequest, body: bytes) -> web.Response:
+        headers = {name: value for name, value in request.headers.items() if name.lower() not in HOP_BY_HOP_HEADERS}
+        if "Idempotency-Key" in headers and self._injects("forgotten-key"):
+            headers["Idempotency-Key"] += f"-{self.injections}"
         url = self._target + request.raw_path
-        async with self._session.request(request.method, url, headers=headers, data=body or None) as answer:
-            said = {name: value for name, value in answer.headers.items() if name.lower() not in HOP}
-            passed = web.Response(status=answer.status, headers=said, body=await answer.read())
-        if request.method == "GET" and answer.status == 200 and "/v1/kv/" in request.path:
-            self._old.setdefault(request.path_qs, passed)
+        async with self._session.request(request.method, url, headers=headers, data=body or None) as response:
+            response_headers = {
+                name: value for name, value in response.headers.items() if name.lower() not in HOP_BY_HOP_HEADERS
+            }
+            forwarded = web.Response(status=response.status, headers=response_headers, body=await response.read())
+        if request.method == "GET" and response.status == 200 and "/v1/kv/" in request.path:
+            self._first_reads.setdefault(request.path_qs, forwarded)
         if request.path.startswith("/v1/locks/"):
-            self._note_lock(request, passed)
-        return passed
+            self._track_lock(request, forwarded)
+        return forwarded
 
-    def _lie(self, request: web.BaseRequest) -> Callable[[web.BaseRequest, bytes], web.Response] | None:
-        """What it can say here that is not true; None where it has no choice but to be honest."""
+    def _faker_for(self, request: web.BaseRequest) -> Callable[[web.BaseRequest, bytes], web.Response] | None:
+        """Return a function that fakes the response to this request, or None if the bug does not apply to it."""
         is_kv = request.path.startswith("/v1/kv/")
-        match self._flaw:
+        match self._bug:
             case "lost-write" if is_kv and request.method == "PUT" and "If-Match" not in request.headers:
-                return self._written
+                return self._fake_write
             case "lost-element" if is_kv and request.method == "PUT" and "/set/" in request.path:
-                return self._written
-            case "stale-read" if is_kv and request.method == "GET" and request.path_qs in self._old:
-                return self._as_it_was
+                return self._fake_write
+            case "stale-read" if is_kv and request.method == "GET" and request.path_qs in self._first_reads:
+                return self._fake_stale_read
             case "two-winners" if request.path.startswith("/v1/votes/") and request.method == "POST":
-                return self._won
-            case "two-holders" if request.path in self._held and request.method == "POST":
-                return self._grant
+                return self._fake_vote_win
+            case "two-holders" if request.path in self._held_locks and request.method == "POST":
+                return self._fake_grant
         return None
 
-    def _as_it_was(self, request: web.BaseRequest, body: bytes) -> web.Response:
-        """What somebody read there first, at that level."""
-        old = self._old[request.path_qs]
+    def _fake_stale_read(self, request: web.BaseRequest, body: bytes) -> web.Response:
+        """Return the first value that was ever read from this key at this consistency level."""
+        old = self._first_reads[request.path_qs]
         return web.Response(status=old.status, headers=old.headers, body=old.body)
 
-    def _won(self, request: web.BaseRequest, body: bytes) -> web.Response:
-        """Whoever asks."""
+    def _fake_vote_win(self, request: web.BaseRequest, body: bytes) -> web.Response:
+        """Declare the requesting candidate the winner of the vote."""
         candidate = json.loads(body)["candidate"]
         name = request.path.removeprefix("/v1/votes/")
         return web.json_response({"name": name, "winner": candidate, "candidate": candidate, "value": None})
 
-    def _written(self, request: web.BaseRequest, body: bytes) -> web.Response:
-        """It is not."""
-        version = f"{self._dice.getrandbits(62):016x}"
-        told = {"key": request.path.removeprefix("/v1/kv/"), "version": version, "consistency": "strong"}
-        return web.json_response({**told, "acks": 2, "replicas": 3})
+    def _fake_write(self, request: web.BaseRequest, body: bytes) -> web.Response:
+        """Acknowledge a write without applying it."""
+        version = f"{self._random.getrandbits(62):016x}"
+        fields = {"key": request.path.removeprefix("/v1/kv/"), "version": version, "consistency": "strong"}
+        return web.json_response({**fields, "acks": 2, "replicas": 3})
 
-    def _note_lock(self, request: web.BaseRequest, answer: web.Response) -> None:
-        if answer.status == 201:
-            self._held.add(request.path)
-            self._granted = max(self._granted, json.loads(answer.body or b"{}")["fence"])  # type: ignore[arg-type]
+    def _track_lock(self, request: web.BaseRequest, response: web.Response) -> None:
+        if response.status == 201:
+            self._held_locks.add(request.path)
+            self._highest_fence = max(self._highest_fence, json.loads(response.body or b"{}")["fence"])  # type: ignore[arg-type]
         elif request.method == "DELETE":
-            self._held.discard(request.path)
+            self._held_locks.discard(request.path)
 
-    def _grant(self, request: web.BaseRequest, body: bytes) -> web.Response:
-        """Somebody else holds it."""
-        self._granted += 1
-        wish = json.loads(body)
-        told = {"name": request.path.removeprefix("/v1/locks/"), "owner": wish["owner"], "ttl": wish["ttl"]}
-        return web.json_response({**told, "token": "0" * 32, "fence": self._granted}, status=201)
+    def _fake_grant(self, request: web.BaseRequest, body: bytes) -> web.Response:
+        """Grant a lock that another client holds."""
+        self._highest_fence += 1
+        lock_request = json.loads(body)
+        fields = {
+            "name": request.path.removeprefix("/v1/locks/"),
+            "owner": lock_request["owner"],
+            "ttl": lock_request["ttl"],
+        }
+        return web.json_response({**fields, "token": "0" * 32, "fence": self._highest_fence}, status=201)
 
-    def _is_count(self, request: web.BaseRequest) -> bool:
+    def _is_counter_write(self, request: web.BaseRequest) -> bool:
         return request.method == "PUT" and "/counter-" in request.path
 
-    async def _count_again(self, request: web.BaseRequest, body: bytes) -> None:
-        """A write that is done twice, by somebody who tries again what was done already."""
-        more = str(int(body) + 1).encode()
-        await self._session.put(self._target + request.path, data=more)
+    async def _increment_again(self, request: web.BaseRequest, body: bytes) -> None:
+        """Increment the counter a second time, as a faulty retry of an applied write would."""
+        incremented = str(int(body) + 1).encode()
+        await self._session.put(self._target + request.path, data=incremented)

@@ -1,4 +1,4 @@
-"""`kvstore verify --local` while members change, all workloads at once. It must end valid."""
+"""`kvstore verify --local` runs all workloads during membership changes and finds no violation."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from kvstore.cli.common.errors import ExitCode
 from tests.support.cli_runner import Cli
 
 SEED = "1"
-"""It draws the order that takes the fewest changes."""
+"""A seed whose order of faults needs the fewest membership changes, which keeps the test short."""
 
 
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
-def test_a_join_and_a_leave_end_valid(tmp_path: Path) -> None:
-    ended = Cli([])(
+def test_run_with_a_join_and_a_leave_is_valid(tmp_path: Path) -> None:
+    result = Cli([])(
         *("verify", "--local", "--time", "1s", "--faults", "join,leave", "--seed", SEED, "--rate", "60"),
         *("--data", str(tmp_path), "-o", "json"),
     )
-    assert ended.code == ExitCode.DONE, f"{ended.out.decode()}\n{ended.err}"
-    assert {fault["fault"] for fault in ended.json()["faults"] if fault["acted"]} == {"join", "leave"}
+    assert result.code == ExitCode.DONE, f"{result.out.decode()}\n{result.err}"
+    assert {fault["fault"] for fault in result.json()["faults"] if fault["acted"]} == {"join", "leave"}

@@ -1,14 +1,16 @@
-"""All that looks for violations, one after the other, within a time, and one table at the end: `make campaign`.
+"""`make campaign`: run all searches for violations within one time limit, and print the results as one table.
 
     python -m tests.e2e.verify.whole_campaign --seeds 200 --seconds 5 --faults kill --minutes 15
 
-* Simulated seeds (tests/simulation/campaign.py).
-* The proof that the simulator can fail (tests/simulation/faults.py): one rule of the code is left out at a time, and a
-  seed must notice. The page's own table is left alone.
-* Every workload under every fault on real processes (campaign.py, beside this).
+The parts run in this order, and each may use the time that the earlier ones left:
 
-Exit code 9 if a promise was broken, 1 if the proof failed, something is undecided, was not seen to act or was not
-reached within the time, else 0. Each part may use what the ones before it left of the time.
+* Simulation seeds (tests/simulation/campaign.py).
+* Mutation tests of the simulator (tests/simulation/faults.py). Each mutant disables one rule of the code, and some seed
+must detect it. No file of the manual is updated.
+* The fault matrix: every workload under every fault on real processes (tests/e2e/verify/campaign.py).
+
+The exit code is 9 if a guarantee was violated. It is 1 if a mutant survived, a verdict is undecided, a fault had no
+observed effect or the time limit was reached. Otherwise it is 0.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from multiprocessing import TimeoutError as NotInTime
+from multiprocessing import TimeoutError as PoolTimeout
 from multiprocessing import get_context
 from typing import Any, TypeVar
 
@@ -35,103 +37,113 @@ from tests.simulation.campaign import SHOWN_MAX, Totals, try_seed
 SEEDS = 10_000
 MINUTES = 240.0
 SEEDS_PER_PROCESS = 200
-"""Then a new one takes over: what the simulator leaves behind in a process does not add up."""
-TOLD_MAX = 20
-"""How often it is told how many seeds are done."""
-WIDE = 200
+"""How many seeds a worker process runs before it is replaced, so that its memory use does not accumulate."""
+PROGRESS_LINES = 20
+"""How many progress lines are printed while the seeds run."""
+TABLE_WIDTH = 200
 
-Given = TypeVar("Given")
-Got = TypeVar("Got")
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
-class Line:
-    """A line of the table."""
+class ResultLine:
+    """One line of the result table."""
 
     part: str
-    what: str
+    subject: str
     result: str
-    in_numbers: str
+    details: str
     code: ExitCode = ExitCode.DONE
 
 
-class Clock:
-    """The time that is left for all."""
+class Deadline:
+    """The time limit of the whole campaign."""
 
     def __init__(self, minutes: float) -> None:
         self._end_s = time.monotonic() + minutes * 60
 
     def left_s(self) -> float:
-        """Seconds, 0 at least."""
+        """Return the remaining seconds, or 0 if the deadline has passed."""
         return max(self._end_s - time.monotonic(), 0.0)
 
 
-def say(text: str) -> None:
-    """How it goes, on stderr: stdout has the table."""
+def log(text: str) -> None:
+    """Print progress to stderr, because stdout is reserved for the table."""
     print(text, file=sys.stderr, flush=True)
 
 
-def each(work: Callable[[Given], Got], given: Iterable[Given], jobs: int, clock: Clock) -> Iterator[Got]:
-    """The results, from so many processes, as they come; it ends when the time is over, whatever is under way."""
+def map_until_deadline(
+    work: Callable[[Item], Result], items: Iterable[Item], jobs: int, deadline: Deadline
+) -> Iterator[Result]:
+    """Run `work` on each item in `jobs` processes, and yield the results as they finish. Stop at the deadline."""
     with get_context("spawn").Pool(jobs, maxtasksperchild=SEEDS_PER_PROCESS) as pool:
-        results = pool.imap_unordered(work, given)
+        results = pool.imap_unordered(work, items)
         while True:
             try:
-                yield results.next(timeout=clock.left_s())
-            except (StopIteration, NotInTime):
+                yield results.next(timeout=deadline.left_s())
+            except (StopIteration, PoolTimeout):
                 return
 
 
-def simulated(options: argparse.Namespace, clock: Clock) -> Line:
-    """The seeds."""
+def run_seeds(options: argparse.Namespace, deadline: Deadline) -> ResultLine:
+    """Run the simulation seeds and return their line of the table."""
     totals = Totals()
-    every = max(options.seeds // TOLD_MAX, 1)
-    for ended in each(try_seed, range(options.first, options.first + options.seeds), options.jobs, clock):
-        totals.add(ended)
-        if ended.failure and len(totals.failures) <= SHOWN_MAX:
-            say(f"{ended.failure}\n")
+    every = max(options.seeds // PROGRESS_LINES, 1)
+    for outcome in map_until_deadline(
+        try_seed, range(options.first, options.first + options.seeds), options.jobs, deadline
+    ):
+        totals.add(outcome)
+        if outcome.failure and len(totals.failures) <= SHOWN_MAX:
+            log(f"{outcome.failure}\n")
         if totals.seeds % every == 0:
-            say(f"{totals.seeds:,} of {options.seeds:,} seeds, {len(totals.failures)} violated")
+            log(f"{totals.seeds:,} of {options.seeds:,} seeds, {len(totals.failures)} violated")
     result = "valid"
     code = ExitCode.DONE
     if totals.seeds < options.seeds:
-        result = f"NOT ALL: {totals.seeds:,} when the time was over"
+        result = f"INCOMPLETE: the time limit was reached after {totals.seeds:,} seeds"
         code = ExitCode.UNEXPECTED
     if totals.failures:
-        seeds = ", ".join(str(ended.seed) for ended in totals.failures[:SHOWN_MAX])
+        seeds = ", ".join(str(outcome.seed) for outcome in totals.failures[:SHOWN_MAX])
         result = f"VIOLATED by {len(totals.failures):,}: {seeds}"
         code = ExitCode.VIOLATION
     numbers = (
         f"{totals.simulated_s / 3600:,.1f} h simulated, {totals.operations:,} operations, {totals.frames:,} frames"
     )
-    return Line("simulator", f"seeds {options.first:,} to {options.first + options.seeds - 1:,}", result, numbers, code)
+    return ResultLine(
+        "simulator", f"seeds {options.first:,} to {options.first + options.seeds - 1:,}", result, numbers, code
+    )
 
 
-def caught(name: str) -> tuple[str, faults.Caught | None]:
-    """Whether a seed notices that fault; in a process of its own."""
+def catch_mutant(name: str) -> tuple[str, faults.Caught | None]:
+    """Search for a seed that detects the named mutant. This function runs in a worker process."""
     return name, faults.catch(faults.BY_NAME[name])
 
 
-def provoked(names: Sequence[str], jobs: int, clock: Clock, catch: Callable[[str], Any] = caught) -> list[Line]:
-    """The faults of the code, each of which must be noticed."""
+def run_mutants(
+    names: Sequence[str], jobs: int, deadline: Deadline, catch: Callable[[str], Any] = catch_mutant
+) -> list[ResultLine]:
+    """Run the mutation tests and return one line per mutant."""
     found: dict[str, faults.Caught | None] = {}
-    for name, by in each(catch, names, jobs, clock):
-        found[name] = by
-        say(f"{name}: {by.violation[:100] if by is not None else 'NOT CAUGHT'}")
-    return [_proof(name, found) for name in names]
+    for name, detection in map_until_deadline(catch, names, jobs, deadline):
+        found[name] = detection
+        log(f"{name}: {detection.violation[:100] if detection is not None else 'NOT CAUGHT'}")
+    return [_mutant_line(name, found) for name in names]
 
 
-def _proof(name: str, found: dict[str, faults.Caught | None]) -> Line:
-    by = found.get(name)
-    if by is not None:
-        return Line("proof", name, "caught", f"by seed {by.seeds - 1}, after {by.seconds:.0f} s")
-    result = f"NOT CAUGHT within {faults.SEEDS_MAX} seeds" if name in found else "NOT RUN TO ITS END: the time was over"
-    return Line("proof", name, result, "", ExitCode.UNEXPECTED)
+def _mutant_line(name: str, found: dict[str, faults.Caught | None]) -> ResultLine:
+    detection = found.get(name)
+    if detection is not None:
+        return ResultLine("mutant", name, "caught", f"by seed {detection.seeds - 1}, after {detection.seconds:.0f} s")
+    result = (
+        f"NOT CAUGHT within {faults.SEEDS_MAX} seeds" if name in found else "INCOMPLETE: the time limit was reached"
+    )
+    return ResultLine("mutant", name, result, "", ExitCode.UNEXPECTED)
 
 
-def on_processes(options: argparse.Namespace, clock: Clock) -> list[Line]:
-    """The matrix."""
-    arguments = ["--faults", options.faults, "--time", str(options.seconds), "--minutes", str(clock.left_s() / 60)]
+def run_fault_matrix(options: argparse.Namespace, deadline: Deadline) -> list[ResultLine]:
+    """Run the fault matrix on real processes and return one line per fault."""
+    arguments = ["--faults", options.faults, "--time", str(options.seconds), "--minutes", str(deadline.left_s() / 60)]
     arguments += [
         "--workloads",
         ",".join(options.workloads),
@@ -140,72 +152,74 @@ def on_processes(options: argparse.Namespace, clock: Clock) -> list[Line]:
         "--nodes",
         str(options.nodes),
     ]
-    rows = asyncio.run(campaign.matrix(campaign.parsed(arguments), say))
+    rows = asyncio.run(campaign.run_matrix(campaign.parse_arguments(arguments), log))
     for row in rows:
-        for folder in row.kept:
-            say(f"{row.fault}: look at {folder} (kvstore verify --history {folder}/history.jsonl)")
-    return [_cell(row) for row in rows]
+        for directory in row.kept_directories:
+            log(f"{row.fault}: look at {directory} (kvstore verify --history {directory}/history.jsonl)")
+    return [_matrix_line(row) for row in rows]
 
 
-def _cell(row: campaign.Row) -> Line:
+def _matrix_line(row: campaign.Row) -> ResultLine:
     by_verdict: dict[str, list[str]] = {}
     for workload, verdict in row.verdicts.items():
         by_verdict.setdefault(verdict, []).append(workload)
     if set(by_verdict) == {"valid"}:
         result = f"valid ({len(row.verdicts)} workloads)"
     else:
-        result = "; ".join(f"{verdict}: {', '.join(which)}" for verdict, which in sorted(by_verdict.items()))
-    numbers = f"{row.operations:,} calls, {row.unknown:,} unknown; {campaign.told(row)}"
-    return Line("processes", row.fault, result or "nothing", numbers, campaign.code_of([row]))
+        result = "; ".join(f"{verdict}: {', '.join(workloads)}" for verdict, workloads in sorted(by_verdict.items()))
+    numbers = f"{row.operations:,} calls, {row.unknown:,} unknown; {campaign.describe_effect(row)}"
+    return ResultLine("processes", row.fault, result or "nothing", numbers, campaign.exit_code([row]))
 
 
-def code_of(lines: Iterable[Line]) -> ExitCode:
-    """The worst: a violation before what is only not known."""
+def exit_code(lines: Iterable[ResultLine]) -> ExitCode:
+    """Return the worst exit code of the lines. A violation is worse than an inconclusive result."""
     codes = {line.code for line in lines}
     return next((code for code in (ExitCode.VIOLATION, ExitCode.UNEXPECTED) if code in codes), ExitCode.DONE)
 
 
-def show(lines: Sequence[Line], title: str) -> None:
-    """The table."""
+def print_table(lines: Sequence[ResultLine], title: str) -> None:
+    """Print the table."""
     table = Table(title=title, title_justify="left", box=None, pad_edge=False)
-    for name in ("part", "what", "result", "in numbers"):
+    for name in ("part", "subject", "result", "details"):
         table.add_column(name, overflow="fold")
     for line in lines:
-        table.add_row(line.part, line.what, line.result, line.in_numbers)
-    Console(width=None if sys.stdout.isatty() else WIDE, markup=False, highlight=False).print(table)
+        table.add_row(line.part, line.subject, line.result, line.details)
+    Console(width=None if sys.stdout.isatty() else TABLE_WIDTH, markup=False, highlight=False).print(table)
 
 
-def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
-    """What the person wants."""
+def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespace:
+    """Parse the command-line arguments."""
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.verify.whole_campaign", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.add_argument("--seeds", type=int, default=SEEDS, help="simulated")
-    parser.add_argument("--first", type=int, default=0, help="the first of them")
-    parser.add_argument("--jobs", type=int, default=2, help="simulators at a time")
-    parser.add_argument("--faults", default="all", help="of the matrix, as `kvstore verify --faults` has them")
-    parser.add_argument("--seconds", type=float, default=campaign.TIME_S, help="of the matrix, for each fault")
+    parser.add_argument("--seeds", type=int, default=SEEDS, help="number of simulation seeds")
+    parser.add_argument("--first", type=int, default=0, help="first simulation seed")
+    parser.add_argument("--jobs", type=int, default=2, help="number of simulator processes")
+    parser.add_argument("--faults", default="all", help="faults of the matrix, as in `kvstore verify --faults`")
+    parser.add_argument("--seconds", type=float, default=campaign.TIME_S, help="time for each fault of the matrix")
     parser.add_argument("--workloads", type=lambda text: text.split(","), default=list(WORKLOADS))
-    parser.add_argument("--nodes", type=int, default=3, help="of the matrix")
-    parser.add_argument("--seed", type=int, default=1, help="of the matrix")
+    parser.add_argument("--nodes", type=int, default=3, help="number of nodes in the fault matrix")
+    parser.add_argument("--seed", type=int, default=1, help="seed of the fault matrix")
     parser.add_argument("--proofs", type=lambda text: text.split(","), default=list(faults.BY_NAME), metavar="LIST",
-                        help="rules to leave out of the code; all when absent")  # fmt: skip
-    parser.add_argument("--minutes", type=float, default=MINUTES, help="for all of it together")
+                        help="mutants to test (default: all)")  # fmt: skip
+    parser.add_argument("--minutes", type=float, default=MINUTES, help="time limit for the whole campaign")
     return parser.parse_args(arguments)
 
 
 def main() -> int:
-    """The whole; the exit code."""
-    options = parsed()
-    title = campaign.line_of(argparse.Namespace(**vars(options), time=options.seconds, apart=False))
-    clock = Clock(options.minutes)
-    lines = [simulated(options, clock)]
-    lines += provoked(options.proofs, options.jobs, clock)
-    lines += on_processes(options, clock)
-    show(lines, title)
-    code = code_of(lines)
-    took_s = options.minutes * 60 - clock.left_s()
-    words = {ExitCode.DONE: "all is as it should be", ExitCode.VIOLATION: "VIOLATED: a promise was broken"}
-    print(f"\n{words.get(code, 'not all is known')}; it took {took_s / 60:.0f} min of {options.minutes:g} at most")
+    """Run the whole campaign and return the exit code."""
+    options = parse_arguments()
+    title = campaign.make_title(argparse.Namespace(**vars(options), time=options.seconds, apart=False))
+    deadline = Deadline(options.minutes)
+    lines = [run_seeds(options, deadline)]
+    lines += run_mutants(options.proofs, options.jobs, deadline)
+    lines += run_fault_matrix(options, deadline)
+    print_table(lines, title)
+    code = exit_code(lines)
+    took_s = options.minutes * 60 - deadline.left_s()
+    summaries = {ExitCode.DONE: "All checks passed", ExitCode.VIOLATION: "VIOLATED: a guarantee was broken"}
+    print(
+        f"\n{summaries.get(code, 'Inconclusive')}. The campaign took {took_s / 60:.0f} of {options.minutes:g} minutes."
+    )
     return code
 
 

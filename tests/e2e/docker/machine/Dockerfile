@@ -1,4 +1,4 @@
-# A Debian machine as a provider hands it over: systemd, and a user who comes by ssh and may sudo. For tests only.
+# A fresh Debian server for tests only: it runs systemd and has a user with ssh access and sudo.
 ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 FROM ${PYTHON_IMAGE}
 ENV container=docker
@@ -9,5 +9,5 @@ RUN apt-get update -qq \
     && systemctl mask systemd-binfmt.service proc-sys-fs-binfmt_misc.automount systemd-sysctl.service getty.target \
     && useradd --create-home --shell /bin/bash admin \
     && echo 'admin ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/admin
-# systemd writes to the container's own control groups, and hands credentials on through shared mounts.
+# systemd writes to the container's own control groups, and passes credentials through shared mounts.
 CMD ["sh", "-ec", "umount -R /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup; mount --make-rshared /; exec systemd"]

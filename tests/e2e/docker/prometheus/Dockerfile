@@ -1,4 +1,4 @@
-# Debian's Prometheus in the place of the real image, where that can't be pulled. For tests only.
+# An image with Debian's Prometheus package, for tests only. It is used when the official image cannot be pulled.
 ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 FROM ${PYTHON_IMAGE}
 RUN apt-get update -qq \
