@@ -1,4 +1,4 @@
-"""The command line without a cluster: help, options, exit codes, and what it does not import."""
+"""Tests of the command-line entry point without a cluster: help, imports, environment variables and exit codes."""
 
 from __future__ import annotations
 
@@ -10,61 +10,47 @@ from pathlib import Path
 import click
 import pytest
 from click.shell_completion import BashComplete
-from click.testing import CliRunner
 
-from kvstore.backends.cluster.encoding.responses import error_of_fields
 from kvstore.cli import main as program
-from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of
-from kvstore.cli.common.local_ports import BASE_PORT_MAX, NODES_MAX
-from kvstore.cli.common.options import DURATION, option
+from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.main import COMMANDS
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
-from kvstore.server.config.settings import SETTINGS
-from kvstore.server.http.responses.problems import CODES
-from kvstore.tools.local.cluster import Layout
 from tests.support.cli_runner import Cli
 from tests.support.repository import ROOT
+from tests.unit.cli.all_commands import commands
 
 
-def commands() -> dict[str, click.Command]:
-    """All commands, those of groups too, as `lock run`."""
-    context = click.Context(program.kvstore)
-    found = {name: program.kvstore.get_command(context, name) for name in COMMANDS}
-    there = {name: command for name, command in found.items() if command is not None}
-    groups = {name: command for name, command in there.items() if isinstance(command, click.Group)}
-    return there | {
-        f"{name} {below}": group.commands[below] for name, group in groups.items() for below in group.commands
-    }
-
-
-def test_every_command_is_there_and_has_help() -> None:
+def test_every_command_loads_and_has_help() -> None:
     assert {name for name in commands() if " " not in name} == set(COMMANDS)
     assert {"lock run", "elect leader"} <= set(commands())
     assert all(command.help for command in commands().values())
 
 
-def test_every_option_is_an_environment_variable_too() -> None:
-    """The group reads `--endpoints` and `-o`, load_config the settings of serve: each in one place only.
+def test_every_option_has_an_environment_variable_except_the_listed_ones() -> None:
+    """The top-level group reads the variables of `--endpoints` and `-o`, and `load_config` reads those of `serve`.
 
-    KVSTORE_FILE names the file that keeps locks, and is set under `lock run`: `get --file` must not write over it.
-    And no variable that was left lying about may accept a loss of data.
+    `--file` has no variable because `lock run` sets KVSTORE_FILE to the lock database, which `get --file` must not
+    overwrite. Options that can lose data have no variable, so that a forgotten one cannot enable them.
     """
-    everything = {**commands(), "serve": click.Command("none"), "kvstore": program.kvstore}
-    mute = {
+    all_commands = {**commands(), "serve": click.Command("none"), "kvstore": program.kvstore}
+    without_variable = {
         f"{name} {parameter.opts[0]}"
-        for name, command in everything.items()
+        for name, command in all_commands.items()
         for parameter in command.params
         if isinstance(parameter, click.Option) and parameter.envvar is None
     }
-    credentials = {"--token", "--token-file", "--ca", "--cert", "--key"}  # the client reads their variables
-    for loss in ("cluster recover --accept-data-loss", "restore --accept-partial", "delete --prefix", "delete --all"):
-        mute.remove(loss)
-    assert {option.split()[0] for option in mute if option.endswith(" --file")} == {"kvstore", "put", "get", "list"}
-    mute = [option for option in mute if not option.endswith("trace --write")]  # no variable makes a look a write
-    assert {option.rpartition(" ")[2] for option in mute} == {"--endpoints", "-o", "--version", "--file", *credentials}
+    credentials = {"--token", "--token-file", "--ca", "--cert", "--key"}  # the client library reads these
+    destructive = ("cluster recover --accept-data-loss", "restore --accept-partial", "delete --prefix", "delete --all")
+    for option in destructive:
+        without_variable.remove(option)
+    without_variable.discard("trace --write")  # a variable must not turn a read into a write
+    with_file_option = {option.split()[0] for option in without_variable if option.endswith(" --file")}
+    assert with_file_option == {"kvstore", "put", "get", "list"}
+    flags = {option.rpartition(" ")[2] for option in without_variable}
+    assert flags == {"--endpoints", "-o", "--version", "--file", *credentials}
 
 
-def test_help_names_every_command_option_that_has_no_variable() -> None:
+def test_help_lists_every_option_that_has_no_variable() -> None:
     read_elsewhere = {"--endpoints", "-o", "--token", "--token-file", "--ca", "--cert", "--key"}
     without_variable = {
         f"{name} {parameter.opts[0]}"
@@ -77,15 +63,10 @@ def test_help_names_every_command_option_that_has_no_variable() -> None:
     assert set(re.split(r",\s+|\n\s*", listed.strip())) == without_variable | {"--help", "--version"}
 
 
-def test_serve_has_an_option_for_every_setting() -> None:
-    flags = {flag for parameter in commands()["serve"].params for flag in parameter.opts}
-    assert {setting.flag for setting in SETTINGS} <= flags
-
-
 @pytest.mark.parametrize(
     "arguments", [["--help"], ["serve", "--help"], ["dev", "--help"], ["lock", "run", "--help"], ["demo", "--help"]]
 )
-def test_help_imports_neither_tables_nor_clients(arguments: list[str]) -> None:
+def test_help_does_not_import_slow_libraries(arguments: list[str]) -> None:
     script = f"""
 import sys
 from kvstore.cli.main import main
@@ -94,40 +75,28 @@ code = main()
 heavy = {{"rich", "aiohttp", "structlog"}}.intersection(sys.modules)
 sys.exit(f"imported {{heavy}}" if heavy else code)
 """
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "Usage: kvstore" in done.stdout
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False, text=True)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert "Usage: kvstore" in result.stdout
 
 
-def test_signals_are_heeded_before_anything_slow_is_imported() -> None:
-    """Until then Ctrl-C is a traceback of Python's own."""
+def test_signal_handling_module_imports_nothing_slow() -> None:
+    """Until the signal handlers are installed, Ctrl-C prints a Python traceback."""
     program = (
         "import sys; sys.path.insert(0, '.'); import kvstore.cli.common.signals; sys.exit('typing' in sys.modules)"
     )
-    done = subprocess.run([sys.executable, "-S", "-c", program], cwd=ROOT, check=False)
-    assert done.returncode == 0
+    result = subprocess.run([sys.executable, "-S", "-c", program], cwd=ROOT, check=False)
+    assert result.returncode == 0
 
 
 @pytest.mark.parametrize(
     ("typed", "offered"),
     [("kvstore lo", {"lock"}), ("kvstore lock re", {"release", "renew"}), ("kvstore get k --consistency w", {"weak"})],
 )
-def test_shells_complete_commands_and_choices(typed: str, offered: set[str]) -> None:
-    *words, begun = typed.split()
-    completions = BashComplete(program.kvstore, {}, "kvstore", "_KVSTORE_COMPLETE").get_completions(words[1:], begun)
+def test_shell_completion_offers_commands_and_choices(typed: str, offered: set[str]) -> None:
+    *words, prefix = typed.split()
+    completions = BashComplete(program.kvstore, {}, "kvstore", "_KVSTORE_COMPLETE").get_completions(words[1:], prefix)
     assert {completion.value for completion in completions} == offered
-
-
-def test_all_faults_of_a_configuration_are_told_at_once_with_exit_code_2() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "kvstore", "serve", "--name", "no name", "--http", "0.0.0.0:x"],
-        capture_output=True,
-        check=False,
-        text=True,
-    )
-    assert done.returncode == ExitCode.USAGE
-    assert all(flag in done.stderr for flag in ("--name", "--http", "--peer is missing", "--members is missing"))
-    assert "Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -141,112 +110,43 @@ def test_all_faults_of_a_configuration_are_told_at_once_with_exit_code_2() -> No
         (click.UsageError("what?"), ExitCode.USAGE),
     ],
 )
-def test_what_is_raised_becomes_one_line_and_a_code(
+def test_exception_becomes_a_message_and_an_exit_code_without_a_traceback(
     raised: BaseException, code: ExitCode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def fails(**_: object) -> None:
+    def fail(**_: object) -> None:
         raise raised
 
-    monkeypatch.setattr(program.kvstore, "main", fails)
+    monkeypatch.setattr(program.kvstore, "main", fail)
     monkeypatch.delenv("KVSTORE_DEBUG", raising=False)
     assert program.run() == code
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert "Traceback" not in said.err
-    assert str(raised) in said.err
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    assert "Traceback" not in captured.err
+    assert str(raised) in captured.err
 
 
-def test_debugging_shows_where(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    def fails(**_: object) -> None:
+def test_debug_variable_enables_tracebacks(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    def fail(**_: object) -> None:
         raise RuntimeError("boom")
 
-    monkeypatch.setattr(program.kvstore, "main", fails)
+    monkeypatch.setattr(program.kvstore, "main", fail)
     monkeypatch.setenv("KVSTORE_DEBUG", "1")
     assert program.run() == ExitCode.UNEXPECTED
     assert "Traceback" in capsys.readouterr().err
 
 
-def test_every_refusal_of_a_node_has_its_exit_code() -> None:
-    refused = {code: error_of_fields(status, {"code": code}, {}, False) for code, (status, _) in CODES.items()}
-    exits = {code: int(exit_code_of(error)) for code, error in refused.items() if error.status != 500}
-    by_status = {400: 2, 401: 7, 403: 7, 408: 5, 409: 4, 410: 4, 412: 4, 429: 7, 503: 5, 504: 6, 505: 6, 507: 5}
-    by_code = {"not-found": 3, "no-value": 4, "version-lost": 5}
-    assert exits == {code: by_status.get(refused[code].status or 0, 2) for code in exits} | by_code
-
-
-def test_an_unknown_path_is_not_reported_as_a_missing_key() -> None:
-    """Every released node sends this text, and it is all that distinguishes the two cases."""
-    problem = {"code": "not-found", "detail": "Nothing is served under this path; see /openapi.json."}
-    error = error_of_fields(404, problem, {}, True)
-    assert exit_code_of(error) == ExitCode.USAGE
-    assert "upgrade all nodes" in advice_for(error)
-
-
-def test_advice_to_start_nodes_depends_on_the_cause_and_not_on_the_message() -> None:
-    assert "kvstore dev" in advice_for(NoNodeReachable("http://TLS-certificate-host: Connection refused"))
-    assert advice_for(NoNodeReachable("rejected", connection_problem="certificate")) == ""
-
-
-@pytest.mark.parametrize(
-    ("text", "seconds"), [("250ms", 0.25), ("2s", 2.0), ("1.5m", 90.0), ("1h", 3600.0), ("7d", 604800.0)]
-)
-def test_durations(text: str, seconds: float) -> None:
-    assert DURATION.convert(text, None, None) == pytest.approx(seconds)
-
-
-@pytest.mark.parametrize("text", ["", "2", "s", "-1s", "1 s", "1w", "1e3s", "٣s", "inf"])
-def test_what_is_no_duration(text: str) -> None:
-    with pytest.raises(click.BadParameter):
-        DURATION.convert(text, None, None)
-
-
-def test_the_variable_follows_from_the_longest_flag() -> None:
-    @click.command()
-    @option("-x", "--much-longer", default="no")
-    def command(much_longer: str) -> None: ...
-
-    assert command.params[0].envvar == "KVSTORE_MUCH_LONGER"
-
-
-def test_a_variable_is_understood_as_env_files_hand_it_on() -> None:
-    @click.command()
-    @option("--wait", type=DURATION)
-    @option("--count", type=int)
-    @option("--is-on", is_flag=True)
-    @option("--text")
-    def command(**values: object) -> None:
-        click.echo(repr(list(values.values())))
-
-    variables = {"WAIT": '"2s"\r', "COUNT": "'3' ", "IS_ON": '"TRUE"\r', "TEXT": '"n1"\r'}
-    told = CliRunner().invoke(command, env={f"KVSTORE_{name}": value for name, value in variables.items()})
-    assert told.output == "[2.0, 3, True, '\"n1\"']\n"
-
-
-def test_ports_of_the_largest_cluster_fit() -> None:
-    layout = Layout(nodes=NODES_MAX, base_port=BASE_PORT_MAX)
-    assert len(set(layout.ports())) == 2 * NODES_MAX
-    assert max(layout.ports()) <= 65_535
-
-
-def test_a_file_is_made_under_the_name_that_is_meant(tmp_path: Path) -> None:
+def test_file_option_strips_quotes_and_warns_about_suspicious_characters(tmp_path: Path) -> None:
     assert Cli([])("vote", "x", "y", "--file", f'"{tmp_path}/app.db" ').code == ExitCode.DONE
     assert (tmp_path / "app.db").exists()
 
-    for name, sign in {"notes #1.db": "#", "a{1}.db": "{", "a$b.db": "$", "a\\b?c%20.db": "\\"}.items():
-        made = Cli([])("vote", "x", "y", "--file", str(tmp_path / name))
-        assert (made.code, (tmp_path / name).exists()) == (ExitCode.DONE, True)
-        assert f"check that the {sign!r} in the path is intended" in made.err
+    for name, character in {"notes #1.db": "#", "a{1}.db": "{", "a$b.db": "$", "a\\b?c%20.db": "\\"}.items():
+        result = Cli([])("vote", "x", "y", "--file", str(tmp_path / name))
+        assert (result.code, (tmp_path / name).exists()) == (ExitCode.DONE, True)
+        assert f"check that the {character!r} in the path is intended" in result.err
     assert Cli([])("vote", "x", "y", "--file", '""').code == ExitCode.USAGE
 
 
-def test_a_variable_that_is_no_setting_is_named_by_the_node() -> None:
-    refused = Cli([])("serve", KVSTORE_DATA_DIR="./data")
-    assert refused.code == ExitCode.USAGE
-    assert "ignoring environment variables that are not node settings: KVSTORE_DATA_DIR\n" in refused.err
-    assert "--data is missing" in refused.err
-
-
-def test_the_variable_that_help_recommends_sends_every_key_command_to_the_file(tmp_path: Path) -> None:
+def test_file_address_in_the_endpoints_variable_applies_to_every_key_command(tmp_path: Path) -> None:
     cli = Cli([], {"KVSTORE_ENDPOINTS": f"file:{tmp_path}/app.db"})
     assert b"KVSTORE_ENDPOINTS=file:PATH" in cli("--help").out
     assert [cli(*words.split()).code for words in ("put k v", "get k", "exists k", "list")] == [0] * 4

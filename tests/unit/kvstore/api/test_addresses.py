@@ -1,12 +1,16 @@
-"""The addresses of nodes, as people type them, paste them and keep them in files."""
+"""Tests of parsing endpoints, member lists and node names."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from kvstore.api.addresses import parse_endpoints
+from kvstore.api.addresses import parse_address, parse_endpoints, parse_members, parse_name
 
-UNDERSTOOD = {
+VALID_ENDPOINTS = {
     "127.0.0.1:7001": ["http://127.0.0.1:7001"],
     "HTTP://Db-1.Example:7001/": ["http://db-1.example:7001"],
     "https://kv.example": ["https://kv.example"],
@@ -21,7 +25,7 @@ UNDERSTOOD = {
     "'a:1', 'b:2'": ["http://a:1", "http://b:2"],
     "https://me:s%40cret@Proxy/": ["https://me:s%40cret@proxy"],
 }
-REFUSED = {
+INVALID_ENDPOINTS = {
     "": "No address was given",
     " , ": "No address was given",
     "http://": "must be a valid host name",
@@ -43,25 +47,46 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("text", UNDERSTOOD)
-def test_what_people_write_is_understood(text: str) -> None:
-    assert parse_endpoints(text) == tuple(UNDERSTOOD[text])
-    assert parse_endpoints([text, "", text]) == tuple(UNDERSTOOD[text])
+@pytest.mark.parametrize("text", VALID_ENDPOINTS)
+def test_common_endpoint_spellings_are_normalized(text: str) -> None:
+    assert parse_endpoints(text) == tuple(VALID_ENDPOINTS[text])
+    assert parse_endpoints([text, "", text]) == tuple(VALID_ENDPOINTS[text])
 
 
-@pytest.mark.parametrize("text", REFUSED)
-def test_what_is_no_address_is_refused_with_what_to_write(text: str) -> None:
-    with pytest.raises(ValueError, match=REFUSED[text]):
+@pytest.mark.parametrize("text", INVALID_ENDPOINTS)
+def test_invalid_endpoint_is_rejected_with_the_expected_format(text: str) -> None:
+    with pytest.raises(ValueError, match=INVALID_ENDPOINTS[text]):
         parse_endpoints(text)
 
 
-def test_a_password_is_not_repeated() -> None:
-    with pytest.raises(ValueError, match="must be HOST:PORT") as refusal:
+def test_error_message_does_not_contain_the_password() -> None:
+    with pytest.raises(ValueError, match="must be HOST:PORT") as caught:
         parse_endpoints("http://me:s3cret@h:x")
-    assert "s3cret" not in str(refusal.value)
+    assert "s3cret" not in str(caught.value)
 
 
-@pytest.mark.parametrize("wrong", [None, 7001, b"h:1", [b"h:1"], [7001]])
-def test_what_is_no_text_is_a_type_error(wrong: object) -> None:
+@pytest.mark.parametrize("value", [None, 7001, b"h:1", [b"h:1"], [7001]])
+def test_endpoint_that_is_not_a_string_is_a_type_error(value: object) -> None:
     with pytest.raises(TypeError, match="must be a str, such as"):
-        parse_endpoints(wrong)  # type: ignore[arg-type]
+        parse_endpoints(value)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "[::1]", "app.localhost"])
+def test_loopback_hosts_are_recognized(host: str) -> None:
+    assert parse_address(f"{host}:1").is_loopback
+
+
+@given(st.lists(st.from_regex(r"\A[a-z0-9][a-z0-9.-]{0,10}\Z"), min_size=1, max_size=5, unique=True), st.data())
+def test_member_list_round_trips(names: list[str], data: Any) -> None:
+    hosts = st.sampled_from(["127.0.0.1", "[::1]", "db.example"])
+    zones = st.sampled_from(["", "@a", "@eu-1"])
+    parts = [f"{name}={data.draw(hosts)}:{port}{data.draw(zones)}" for port, name in enumerate(names, 1)]
+    members = parse_members(",".join(parts))
+    shown = [f"{m.name}={m.peer}{'@' + m.zone if m.zone else ''}" for m in members]
+    assert shown == parts
+
+
+@pytest.mark.parametrize("text", ["", "-a", ".a", "A", "a_b", "a" * 64, "a b", "\u0661"])
+def test_invalid_node_name_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="1 to 63"):
+        parse_name(text)

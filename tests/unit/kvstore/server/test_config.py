@@ -1,55 +1,39 @@
-"""Configuration: where values come from, and that every fault is told at once."""
+"""Tests of loading a node's configuration from flags, environment variables and a TOML file."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.api.addresses import parse_address, parse_members, parse_name
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.config.environment import describe_unknown_variables, unknown_variables
-from kvstore.server.config.node_config import ConfigError, HostPort, MemberAddress, load_config
+from kvstore.server.config.node_config import HostPort, MemberAddress, load_config
 from kvstore.server.config.settings import SETTINGS, Setting
-
-GOOD: dict[str, str | None] = {
-    "name": "n1",
-    "data": "/var/lib/kvstore",
-    "http": "127.0.0.1:7001",
-    "peer": "127.0.0.1:7101",
-    "members": "n1=127.0.0.1:7101,n2=127.0.0.1:7102,n3=127.0.0.1:7103",
-}
+from tests.unit.kvstore.server.configs import VALID_FLAGS, config_errors
 
 
-def faults(environ: dict[str, str] | None = None, toml: Path | None = None, **flags: str | None) -> tuple[str, ...]:
-    with pytest.raises(ConfigError) as caught:
-        load_config(GOOD | flags, environ or {}, toml)
-    assert str(caught.value) == "\n".join(caught.value.problems)
-    return caught.value.problems
-
-
-def test_defaults() -> None:
-    config = load_config(GOOD, {})
+def test_settings_have_the_expected_defaults() -> None:
+    config = load_config(VALID_FLAGS, {})
     assert config.members[1] == MemberAddress("n2", "127.0.0.1", 7102)
     assert (config.replicas, config.partitions, config.consistency) == (3, 64, Level.STRONG)
     assert (config.value_bytes_max, config.cache_bytes_max) == (1 << 20, 128 << 20)
     assert (config.cluster_secret, config.allow_insecure, config.allowed_hosts) == (b"", False, ())
 
 
-def test_flags_before_environment_before_file_before_defaults(tmp_path: Path) -> None:
+def test_flags_override_environment_which_overrides_the_file(tmp_path: Path) -> None:
     toml = tmp_path / "node.toml"
     toml.write_text('replicas = 1\nzone = "c"\nvalue_bytes_max = 77\nallowed_hosts = ["a.example", "b.example"]\n')
     environ = {"KVSTORE_REPLICAS": "2", "KVSTORE_VALUE_BYTES_MAX": "2KiB"}
-    config = load_config(GOOD | {"replicas": "3", "zone": None}, environ, toml)
+    config = load_config(VALID_FLAGS | {"replicas": "3", "zone": None}, environ, toml)
     assert (config.replicas, config.value_bytes_max, config.zone) == (3, 2_048, "c")
     assert config.allowed_hosts == ("a.example", "b.example")
 
 
-def test_the_file_alone_will_do(tmp_path: Path) -> None:
+def test_file_alone_is_a_complete_configuration(tmp_path: Path) -> None:
     toml = tmp_path / "node.toml"
     toml.write_text(
         'name = "n1"\ndata = "d"\nhttp = "[::1]:0"\npeer = "localhost:1"\nmembers = ["n1=localhost:1@a"]\n'
@@ -61,7 +45,7 @@ def test_the_file_alone_will_do(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "means"),
+    ("name", "text", "expected"),
     [
         ("allow_insecure", "TRUE", True),
         ("allow_insecure", "off", False),
@@ -79,70 +63,70 @@ def test_the_file_alone_will_do(tmp_path: Path) -> None:
         ("replicas", "3", 3),
     ],
 )
-def test_what_people_and_programs_write_is_understood(
-    name: str, text: str, means: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_common_value_spellings_are_accepted_from_every_source(
+    name: str, text: str, expected: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a flag, from an env file that is handed on as it stands, and in a TOML file of Windows."""
+    """The sources are a flag, a variable with the quotes and line ends of an env file, and a UTF-16 TOML file."""
     monkeypatch.setenv("HOME", "/home/me")
     toml = tmp_path / "node.toml"
     toml.write_text(f"{name} = '{text}'\r\n", "utf-16")
-    others = {other: value for other, value in GOOD.items() if other != name}
+    others = {other: value for other, value in VALID_FLAGS.items() if other != name}
     variable = f"KVSTORE_{name.upper()}"
     for typed in (text, f"{text} ", f"{text}\r", f"'{text}'", f"\ufeff'{text} '\r"):
-        assert getattr(load_config(others | {name: typed}, {}), name) == means
-        assert getattr(load_config(others, {variable: typed}), name) == means
-    assert getattr(load_config(others, {}, toml), name) == means
+        assert getattr(load_config(others | {name: typed}, {}), name) == expected
+        assert getattr(load_config(others, {variable: typed}), name) == expected
+    assert getattr(load_config(others, {}, toml), name) == expected
 
 
-def test_a_folder_that_an_earlier_start_made_is_found_again(tmp_path: Path) -> None:
+def test_existing_data_directory_with_a_trailing_space_is_used_unchanged(tmp_path: Path) -> None:
     (tmp_path / "data ").mkdir()
-    assert load_config(GOOD | {"data": f"{tmp_path}/data "}, {}).data == tmp_path / "data "
+    assert load_config(VALID_FLAGS | {"data": f"{tmp_path}/data "}, {}).data == tmp_path / "data "
 
 
 @pytest.mark.parametrize("name", ["a$b", "a{1}", "node #1", "a\\b", "a,", "~nobody-of-that-name", "'s-Hertogenbosch"])
-def test_a_new_data_directory_may_have_any_name(name: str) -> None:
-    assert load_config(GOOD | {"data": name}, {}).data == Path(name)
+def test_new_data_directory_may_have_any_name(name: str) -> None:
+    assert load_config(VALID_FLAGS | {"data": name}, {}).data == Path(name)
 
 
-def test_a_data_directory_from_the_environment_may_not_begin_with_an_unexpanded_variable() -> None:
-    (told,) = faults({"KVSTORE_DATA": "$HOME/kv"}, data=None)
-    assert "variables are not expanded" in told
+def test_data_directory_from_the_environment_must_not_start_with_an_unexpanded_variable() -> None:
+    (error,) = config_errors({"KVSTORE_DATA": "$HOME/kv"}, data=None)
+    assert "variables are not expanded" in error
 
 
-def test_an_empty_variable_is_not_set(tmp_path: Path) -> None:
+def test_empty_variable_counts_as_unset(tmp_path: Path) -> None:
     toml = tmp_path / "node.toml"
     toml.write_text('replicas = 1\nzone = "a"\n')
-    config = load_config(GOOD, {"KVSTORE_REPLICAS": "", "KVSTORE_LOG_LEVEL": " ", "KVSTORE_ZONE": ""}, toml)
+    config = load_config(VALID_FLAGS, {"KVSTORE_REPLICAS": "", "KVSTORE_LOG_LEVEL": " ", "KVSTORE_ZONE": ""}, toml)
     assert (config.replicas, config.log_level, config.zone) == (1, "info", "")
 
 
 @pytest.mark.parametrize(
-    ("name", "meant"),
+    ("name", "suggestion"),
     [("KVSTORE_ZONE ", "ZONE"), ("KVSTORE_ROOT_TOKEN", "ROOT_TOKEN_FILE"), ("\ufeffKVSTORE_TLS_CERT", "TLS_CERT")],
 )
-def test_a_misspelt_variable_is_refused(name: str, meant: str) -> None:
-    (told,) = faults({name: "a"})
-    assert repr(name) in told
-    assert f"did you mean KVSTORE_{meant}?" in told
+def test_misspelt_variable_is_rejected_with_a_suggestion(name: str, suggestion: str) -> None:
+    (error,) = config_errors({name: "a"})
+    assert repr(name) in error
+    assert f"did you mean KVSTORE_{suggestion}?" in error
 
 
 @pytest.mark.parametrize(
-    ("name", "meant"),
+    ("name", "suggestion"),
     [
         *((name, "ZONE") for name in ("\ufeffKVSTORE_ZONE", "export KVSTORE_ZONE", "kvstore_zone")),
         ("KVSTORE_JOINED", "JOIN"),
         ("KVSTORE_OTEL_ENDPOINT", "OTLP_ENDPOINT"),
     ],
 )
-def test_a_variable_that_an_earlier_release_ignored_is_only_a_warning(name: str, meant: str) -> None:
-    assert load_config(GOOD, {name: "a"}) == load_config(GOOD, {})
-    assert describe_unknown_variables({name: "a"}) == [f"{name!r} (did you mean KVSTORE_{meant}?)"]
+def test_variable_that_an_earlier_release_ignored_is_only_a_warning(name: str, suggestion: str) -> None:
+    assert load_config(VALID_FLAGS, {name: "a"}) == load_config(VALID_FLAGS, {})
+    assert describe_unknown_variables({name: "a"}) == [f"{name!r} (did you mean KVSTORE_{suggestion}?)"]
 
 
-def test_every_fault_is_told_at_once(tmp_path: Path) -> None:
+def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
     toml = tmp_path / "node.toml"
     toml.write_text('value_bytes = 5\nlog_level = "loud"\npartitions = {}\n')
-    told = faults(
+    errors = config_errors(
         {"KVSTORE_REPLICA": "3", "KVSTORE_CACHE_BYTES_MAX": "much"},
         toml,
         name=None,
@@ -161,15 +145,15 @@ def test_every_fault_is_told_at_once(tmp_path: Path) -> None:
         ("--replicas", "'0'", "from 1 to"),
         ("--http", "--allow-insecure"),
     ):
-        assert sum(all(word in fault for word in words) for fault in told) == 1, words
-    assert len(told) == 9
+        assert sum(all(word in error for word in words) for error in errors) == 1, words
+    assert len(errors) == 9
 
 
-def test_variables_of_others_stop_no_node() -> None:
+def test_variables_of_other_commands_do_not_prevent_a_start() -> None:
     environ = {"KVSTORE_ENDPOINTS": "x", "KVSTORE_TEST_CLOCK": "/f", "KVSTORE_CONFIG": "f", "KVSTORE_FENCE": "7",
                "KVSTORE_LOCK": "l", "KVSTORE_OUTPUT": "json", "KVSTORE_NODES": "3", "KVSTORE_BASE_PORT": "1",
                "KVSTORE_RESTART_AFTER": "5s", "KVSTORE_PORT_7001_TCP_ADDR": "10.0.0.1", "PATH": "/bin"}  # fmt: skip
-    assert load_config(GOOD, environ | {"kvstore_data": "/the/flag/has/it"}).name == "n1"
+    assert load_config(VALID_FLAGS, environ | {"kvstore_data": "/the/flag/has/it"}).name == "n1"
     assert unknown_variables(environ | {"KVSTORE_MAX_VALUE_BYTES": "1"}) == [
         "KVSTORE_FENCE", "KVSTORE_LOCK", "KVSTORE_MAX_VALUE_BYTES", "KVSTORE_NODES", "KVSTORE_OUTPUT",
         "KVSTORE_RESTART_AFTER",
@@ -199,7 +183,7 @@ def test_variables_of_others_stop_no_node() -> None:
         ({"replicas": "3.0"}, "whole number"),
         ({"value_bytes_max": "17MiB"}, "a size from 1 to 16777216 bytes"),
         ({"value_bytes_max": "1,000"}, "a size from"),
-        ({"value_bytes_max": "8M"}, "8MiB"),  # of a thousand, or of 1,024?
+        ({"value_bytes_max": "8M"}, "8MiB"),  # ambiguous: MB or MiB
         ({"value_bytes_max": "0.3KiB"}, "a size from"),
         ({"drain_timeout_s": "1,5"}, "such as 2 or 0.5"),
         ({"clock_offset_max_s": "nan"}, "a number of seconds from 0.001 to 3600, such as 2 or 0.5"),
@@ -215,59 +199,54 @@ def test_variables_of_others_stop_no_node() -> None:
         ({"allowed_hosts": "a,,b"}, "host name"),
     ],
 )
-def test_what_is_refused(flags: dict[str, str | None], words: str) -> None:
-    told = faults(**flags)
-    assert any(words in fault for fault in told), told
+def test_invalid_setting_is_rejected_with_a_reason(flags: dict[str, str | None], words: str) -> None:
+    errors = config_errors(**flags)
+    assert any(words in error for error in errors), errors
 
 
 @pytest.mark.parametrize("setting", [setting for setting in SETTINGS if setting.metavar in ("BYTES", "SECONDS")])
-def test_examples_are_taken(setting: Setting) -> None:
-    with pytest.raises(ValueError, match="such as ") as refused:
+def test_examples_in_error_messages_are_valid_values(setting: Setting) -> None:
+    with pytest.raises(ValueError, match="such as ") as caught:
         setting.read("-")
-    examples = str(refused.value).partition("such as ")[2].replace(" or ", ", ").split(", ")
+    examples = str(caught.value).partition("such as ")[2].replace(" or ", ", ").split(", ")
     assert len(examples) > 1
     for example in examples:
         setting.read(example)
 
 
 @pytest.mark.parametrize("peer", ["10.0.0.1:7101", "db.example:7101", "[2001:db8::1]:7101"])
-def test_peers_beyond_this_machine_need_a_secret(tmp_path: Path, peer: str) -> None:
+def test_non_loopback_peer_address_needs_a_cluster_secret(tmp_path: Path, peer: str) -> None:
     flags = {"peer": peer, "members": f"n1={peer}"}
-    assert any("--cluster-secret-file" in fault for fault in faults(**flags))
+    assert any("--cluster-secret-file" in error for error in config_errors(**flags))
     secret = tmp_path / "secret"
     secret.write_bytes(b"0123456789abcdef\n")
-    config = load_config(GOOD | flags | {"cluster_secret_file": str(secret)}, {})
+    config = load_config(VALID_FLAGS | flags | {"cluster_secret_file": str(secret)}, {})
     assert config.cluster_secret == b"0123456789abcdef"
     assert "0123456789abcdef" not in repr(config)
 
 
-def test_deletions_are_not_purged_while_a_request_of_their_time_may_run() -> None:
-    (told,) = faults(purge_after_s="139")
-    assert "--purge-after-s" in told
-    assert "140" in told
-    (told,) = faults(clock_offset_max_s="30")  # the default does not do for clocks as bad as that
-    assert "190" in told
+def test_purge_delay_must_exceed_the_longest_request_plus_clock_offsets() -> None:
+    (error,) = config_errors(purge_after_s="139")
+    assert "--purge-after-s" in error
+    assert "140" in error
+    (error,) = config_errors(clock_offset_max_s="30")  # the default purge delay is too short for this offset
+    assert "190" in error
 
 
-def test_a_short_secret_is_refused(tmp_path: Path) -> None:
+def test_short_cluster_secret_is_rejected_without_showing_it(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"hunter2\n")
-    (told,) = faults(cluster_secret_file=str(secret))
-    assert "16 to 4096 bytes" in told
-    assert "hunter2" not in told
+    (error,) = config_errors(cluster_secret_file=str(secret))
+    assert "16 to 4096 bytes" in error
+    assert "hunter2" not in error
 
 
-def test_the_same_port_of_another_address_is_another_port() -> None:
-    assert load_config(GOOD | {"http": "127.0.0.2:7101"}, {}).http.port == 7101
+def test_same_port_on_different_hosts_is_not_a_conflict() -> None:
+    assert load_config(VALID_FLAGS | {"http": "127.0.0.2:7101"}, {}).http.port == 7101
 
 
-def test_http_beyond_this_machine_must_be_allowed() -> None:
-    assert load_config(GOOD | {"http": "0.0.0.0:80", "allow_insecure": "true"}, {}).http.port == 80
-
-
-@pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "[::1]", "app.localhost"])
-def test_loopback(host: str) -> None:
-    assert parse_address(f"{host}:1").is_loopback
+def test_allow_insecure_permits_a_non_loopback_http_address() -> None:
+    assert load_config(VALID_FLAGS | {"http": "0.0.0.0:80", "allow_insecure": "true"}, {}).http.port == 80
 
 
 @pytest.mark.parametrize(
@@ -285,14 +264,14 @@ def test_loopback(host: str) -> None:
         (b'log_level = "info"\nzone = "\xe4"', ("Invalid configuration file", "line 2", "save the file as UTF-8")),
     ],
 )
-def test_a_file_that_can_not_be_used_is_told_with_its_line(
+def test_invalid_file_is_reported_with_the_offending_line(
     tmp_path: Path, content: bytes, words: tuple[str, ...]
 ) -> None:
-    assert "Cannot read the configuration file" in faults(toml=tmp_path / "absent.toml")[0]
+    assert "Cannot read the configuration file" in config_errors(toml=tmp_path / "absent.toml")[0]
     toml = tmp_path / "node.toml"
     toml.write_bytes(content)
-    (told,) = faults(toml=toml, name=None if "Invalid configuration file" in words else "n1")
-    assert all(word in told for word in (str(toml), *words)), told
+    (error,) = config_errors(toml=toml, name=None if "Invalid configuration file" in words else "n1")
+    assert all(word in error for word in (str(toml), *words)), error
 
 
 def test_every_setting_has_help_and_a_default_that_parses() -> None:
@@ -304,7 +283,7 @@ def test_every_setting_has_help_and_a_default_that_parses() -> None:
 
 
 @given(st.text(max_size=30))
-def test_parsers_raise_nothing_but_value_errors(text: str) -> None:
+def test_setting_parsers_raise_only_value_errors(text: str) -> None:
     for setting in SETTINGS:
         if setting.name in {"cluster_secret_file", "data"}:
             continue
@@ -312,27 +291,11 @@ def test_parsers_raise_nothing_but_value_errors(text: str) -> None:
             setting.read(text)
 
 
-@given(st.lists(st.from_regex(r"\A[a-z0-9][a-z0-9.-]{0,10}\Z"), min_size=1, max_size=5, unique=True), st.data())
-def test_members_are_read_as_they_are_shown(names: list[str], data: Any) -> None:
-    hosts = st.sampled_from(["127.0.0.1", "[::1]", "db.example"])
-    zones = st.sampled_from(["", "@a", "@eu-1"])
-    parts = [f"{name}={data.draw(hosts)}:{port}{data.draw(zones)}" for port, name in enumerate(names, 1)]
-    members = parse_members(",".join(parts))
-    shown = [f"{m.name}={m.peer}{'@' + m.zone if m.zone else ''}" for m in members]
-    assert shown == parts
-
-
-@pytest.mark.parametrize("text", ["", "-a", ".a", "A", "a_b", "a" * 64, "a b", "\u0661"])
-def test_names(text: str) -> None:
-    with pytest.raises(ValueError, match="1 to 63"):
-        parse_name(text)
-
-
-def test_a_node_that_joins_needs_no_members_and_passes_over_those_that_all_nodes_are_told() -> None:
-    late = GOOD | {"name": "n4", "peer": "127.0.0.1:7104"}
-    for flags in (late, late | {"members": None}):
+def test_joining_node_needs_no_member_list_and_ignores_one() -> None:
+    joining = VALID_FLAGS | {"name": "n4", "peer": "127.0.0.1:7104"}
+    for flags in (joining, joining | {"members": None}):
         config = load_config(flags, {"KVSTORE_JOIN": "127.0.0.1:7101, http://127.0.0.1:7002/"})
         assert config.join == (HostPort("127.0.0.1", 7101), HostPort("127.0.0.1", 7002))
         assert config.members == (MemberAddress("n4", "127.0.0.1", 7104),)
-    assert "--peer-listen" in faults(name="n4", peer="0.0.0.0:7104", join="127.0.0.1:7101")[0]
-    assert "cannot be used together" in faults(join="127.0.0.1:7102", new_cluster="true")[0]
+    assert "--peer-listen" in config_errors(name="n4", peer="0.0.0.0:7104", join="127.0.0.1:7101")[0]
+    assert "cannot be used together" in config_errors(join="127.0.0.1:7102", new_cluster="true")[0]

@@ -1,4 +1,4 @@
-"""The vote: of several proposals one wins, once and for ever."""
+"""Tests of the vote, in which the first proposal wins permanently."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def vote(register: MemoryRegister) -> Vote:
     return Vote(register)
 
 
-async def test_the_first_wins_and_all_are_told_the_same(vote: Vote, register: MemoryRegister) -> None:
+async def test_first_proposal_wins_and_every_caller_gets_the_same_decision(
+    vote: Vote, register: MemoryRegister
+) -> None:
     assert await vote.decision(1) is None
     first = await vote.propose(Proposal("a", b"1"), 1)
     second = await vote.propose(Proposal("b", b"2"), 1)
@@ -31,10 +33,10 @@ async def test_the_first_wins_and_all_are_told_the_same(vote: Vote, register: Me
 
 
 @pytest.mark.parametrize("is_applied", [True, False])
-async def test_proposing_again_after_an_unknown_outcome_does_no_harm(
+async def test_proposal_is_safe_to_retry_after_an_unknown_outcome(
     vote: Vote, register: MemoryRegister, is_applied: bool
 ) -> None:
-    register.next_failure = MayBeChanged("nobody knows")
+    register.next_failure = MayBeChanged("unknown outcome")
     register.is_applied = is_applied
     with pytest.raises(MayBeChanged):
         await vote.propose(Proposal("a", b"1"), 1)
@@ -44,12 +46,12 @@ async def test_proposing_again_after_an_unknown_outcome_does_no_harm(
     assert register.changes == 1
 
 
-async def test_the_next_may_win_where_the_first_surely_did_not(vote: Vote, register: MemoryRegister) -> None:
-    register.next_failure = NotChanged("too few")
+async def test_next_proposal_wins_if_the_first_was_not_applied(vote: Vote, register: MemoryRegister) -> None:
+    register.next_failure = NotChanged("no quorum")
     with pytest.raises(NotChanged):
         await vote.propose(Proposal("a", b"1"), 1)
     assert (await vote.propose(Proposal("b", b"2"), 1)).is_new
 
 
-def test_votes_are_kept_apart_from_keys_of_applications() -> None:
+def test_vote_keys_cannot_collide_with_application_keys() -> None:
     assert vote_key("v") == b"\0vote/v"

@@ -1,4 +1,4 @@
-"""The router is tested in virtual time."""
+"""Runs the routing tests in virtual time."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ from tests.support.virtual_time import VirtualTimeLoop
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """The event loop of each test."""
+    """Give each test a virtual-time event loop."""
     return {"loop": VirtualTimeLoop}

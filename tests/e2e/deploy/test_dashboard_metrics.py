@@ -1,0 +1,42 @@
+"""Tests that a real node exports the metrics that the Grafana dashboard and the Prometheus alerts query."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import closing
+from pathlib import Path
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from kvstore.tls.authority import Authority
+from tests.support.cluster_harness import ClusterHarness
+from tests.support.deployment_files import alert_queries, dashboard_queries
+from tests.support.http_client import Client
+from tests.support.retrying import until_it_passes
+from tests.support.tls_cluster import tls_flags
+
+PROMETHEUS_LABELS = {"instance", "job"}
+"""Labels that Prometheus itself adds."""
+
+
+def assert_exports_queried_metrics(client: Client) -> None:
+    exported: dict[str, set[str]] = defaultdict(set, up=set())
+    for family in text_string_to_metric_families(client.call("GET", "/metrics").body.decode()):
+        for sample in family.samples:
+            exported[sample.name] |= sample.labels.keys()
+    for query in dashboard_queries() + alert_queries():
+        assert query.metrics, query
+        assert query.metrics <= exported.keys(), query
+        assert all(query.labels <= exported[metric] | PROMETHEUS_LABELS for metric in query.metrics - {"up"}), query
+
+
+def test_node_exports_every_metric_and_label_that_panels_and_alerts_use(tmp_path: Path) -> None:
+    ca = Authority(tmp_path)
+    flags = {name: tls_flags(ca.node(name), ca.cert) for name in ("n1", "n2", "n3")}
+    with (
+        ClusterHarness(tmp_path, flags=["--allow-plaintext"], node_flags=flags) as cluster,
+        closing(Client(cluster.http_address("n1"))) as client,
+    ):
+        client.put("k", b"v")
+        client.call("POST", "/v1/locks/l", b'{"owner": "o", "ttl": "10s"}', {"Content-Type": "application/json"})
+        until_it_passes(lambda: assert_exports_queried_metrics(client))  # some metrics need a heartbeat first

@@ -1,0 +1,14 @@
+"""Tests of when a prepared ballot may be used."""
+
+from __future__ import annotations
+
+from kvstore.cluster.protocol.prepared import PreparedBallots
+from kvstore.storage.record import ReplicaState
+from tests.unit.cluster.records import record
+
+
+def test_prepared_ballot_is_unusable_after_the_fences_changed() -> None:
+    own = record(9)
+    prepared = PreparedBallots(lambda _: ReplicaState(200, own.with_fences({"lock": 7})))
+    prepared.put(b"k", 200, own)
+    assert prepared.take(b"k") is None

@@ -1,0 +1,90 @@
+"""Tests of a node's log format, and that logs contain no secrets or forged lines."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.server.logs import KEY_CHARACTERS_MAX, escape_key
+
+SCRIPT = """
+import logging, structlog
+from pathlib import Path
+from kvstore.server import logs
+from kvstore.server.config.node_config import HostPort, NodeConfig
+config = NodeConfig(name="n1", data=Path("d"), http=HostPort("localhost", 1), peer=HostPort("localhost", 2), members=(),
+                    cluster_secret=b"sesame-open-sesame", log_level="{level}", log_format="{log_format}")
+logs.configure(config)
+log = structlog.get_logger()
+log.debug("quiet")
+log.info("started", config=str(config), key=logs.escape_key(b"a\\n{{}}"))
+logging.getLogger("aiohttp.server").warning("from a library")
+def divide(token):
+    return 1 / 0
+try:
+    divide("secret" + "-argument")
+except ZeroDivisionError:
+    log.exception("failed")
+"""
+
+
+def test_log_write_failure_does_not_stop_the_process() -> None:
+    """Every write to /dev/full fails with ENOSPC."""
+    script = SCRIPT.format(level="debug", log_format="json") + "\nprint('finished', flush=True)"
+    with open("/dev/full", "w") as full:
+        result = subprocess.run([sys.executable, "-c", script], stdout=subprocess.PIPE, stderr=full, check=False)
+    assert result.stdout == b"finished\n"
+
+
+def run_script(level: str, log_format: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", SCRIPT.format(level=level, log_format=log_format)]
+    return subprocess.run(command, capture_output=True, text=True, check=True)
+
+
+def json_events(level: str) -> tuple[str, list[dict[str, str]]]:
+    """Run the logging script and return its stdout and its parsed log events."""
+    result = run_script(level, "auto")
+    return result.stdout, [json.loads(line) for line in result.stderr.splitlines()]
+
+
+def test_piped_logs_are_one_json_object_per_line_on_stderr() -> None:
+    stdout, events = json_events("info")
+    assert stdout == ""
+    assert [event["event"] for event in events] == ["started", "from a library", "failed"]
+    assert {event["node"] for event in events if event["event"] != "from a library"} == {"n1"}
+    assert [event["level"] for event in events] == ["info", "warning", "error"]
+    assert "ZeroDivisionError" in events[2]["exception"]
+    assert events[0]["key"] == "a\\n{}"
+    assert "sesame" not in json.dumps(events)
+
+
+@pytest.mark.parametrize("log_format", ["json", "console"])
+def test_tracebacks_show_no_variables(log_format: str) -> None:
+    shown = run_script("info", log_format).stderr
+    assert "ZeroDivisionError" in shown
+    assert "secret-argument" not in shown
+    assert "Warning" not in shown
+
+
+def test_log_level_filters_events() -> None:
+    assert json_events("debug")[1][0]["event"] == "quiet"
+    assert [event["event"] for event in json_events("error")[1]] == ["failed"]
+
+
+@given(st.binary(max_size=1_024))
+def test_escaped_keys_are_printable_and_short(key: bytes) -> None:
+    shown = escape_key(key)
+    assert shown.isprintable()
+    assert len(shown) <= KEY_CHARACTERS_MAX + 20
+
+
+def test_escaping_keeps_printable_characters_of_a_key() -> None:
+    assert escape_key(b"users/42") == "users/42"
+    assert escape_key("\u00e9\U0001f600".encode()) == "\u00e9\U0001f600"
+    assert escape_key(b"a\nb\x1b[31m") == "a\\nb\\x1b[31m"
+    assert escape_key(b"\xff") == "\\xff"

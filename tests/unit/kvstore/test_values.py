@@ -1,0 +1,9 @@
+"""Tests of the public value classes."""
+
+from __future__ import annotations
+
+from kvstore.values import LockLease
+
+
+def test_lease_repr_does_not_show_the_token() -> None:
+    assert "secret" not in repr(LockLease("l", "me", "secret", 7, 10.0))
