@@ -15,14 +15,15 @@ from kvstore.cli.common.process_trees import descendants, running_trees
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_descendants_lists_children_before_grandchildren() -> None:
-    with subprocess.Popen(["sh", "-c", "sleep 60 & echo; wait"], stdout=subprocess.PIPE) as shell:
+    with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as shell:
         assert shell.stdout is not None
-        shell.stdout.readline()
-        found = descendants(os.getpid())
-        assert found.index(shell.pid) < len(found) - 1
-        assert descendants(shell.pid) == found[-1:]
-        for pid in reversed(found[found.index(shell.pid) :]):
-            os.kill(pid, signal.SIGKILL)
+        sleep_pid = int(shell.stdout.readline())
+        try:
+            found = descendants(os.getpid())  # may also contain processes of other tests
+            assert found.index(shell.pid) < found.index(sleep_pid)
+            assert descendants(shell.pid) == [sleep_pid]
+        finally:
+            os.kill(sleep_pid, signal.SIGKILL)
 
 
 @pytest.mark.skipif(not Path("/bin/ps").exists(), reason="ps is not installed")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvstore.cluster.model.placement import rebalance_replica_sets, replica_set
 
-PARTITIONS = 16
+FEW_PARTITIONS = 16
 NAMES = st.sampled_from("abcdefgh")
 ZONES = st.dictionaries(NAMES, st.sampled_from("wxyz"), min_size=1)
 REPLICA_SETS = st.lists(st.lists(NAMES, unique=True, max_size=6), min_size=1, max_size=8)
@@ -23,7 +23,7 @@ def nodes(count, zones=1):
     return {f"n{number}": f"z{number % zones}" for number in range(count)}
 
 
-def initial_sets(zones, replicas=3, partitions=PARTITIONS):
+def initial_sets(zones, replicas=3, partitions=FEW_PARTITIONS):
     return [replica_set(partition, zones, replicas) for partition in range(partitions)]
 
 
@@ -107,7 +107,7 @@ def test_replicas_and_primaries_stay_even_as_a_cluster_grows_and_shrinks(counts)
 
 FIVE_NODES = ("n1", "n2", "n3", "n4", "n5")
 NO_ZONES = dict.fromkeys(FIVE_NODES, "")
-PARTITION_COUNT = 64
+DEFAULT_PARTITIONS = 64
 KNOWN_REPLICA_SETS = [("n2", "n1", "n3"), ("n5", "n2", "n4"), ("n1", "n2", "n3")]
 
 
@@ -122,14 +122,14 @@ def test_replica_sets_never_change_between_releases() -> None:
 
 def test_replica_count_is_the_replication_factor_capped_by_the_member_count() -> None:
     for replicas in range(1, 8):
-        for names in all_replica_sets(PARTITION_COUNT, NO_ZONES, replicas):
+        for names in all_replica_sets(DEFAULT_PARTITIONS, NO_ZONES, replicas):
             assert len(names) == len(set(names)) == min(replicas, len(FIVE_NODES))
 
 
 def test_placement_does_not_depend_on_member_order() -> None:
     """Each node may list the members in a different order in its flags."""
     reverse = dict.fromkeys(reversed(FIVE_NODES), "")
-    assert all_replica_sets(PARTITION_COUNT, reverse, 3) == all_replica_sets(PARTITION_COUNT, NO_ZONES, 3)
+    assert all_replica_sets(DEFAULT_PARTITIONS, reverse, 3) == all_replica_sets(DEFAULT_PARTITIONS, NO_ZONES, 3)
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_replicas_are_spread_evenly_over_zones(zones: str, replicas: int) -> Non
     """A zone gets another replica only when every zone with an unused node has at least as many replicas."""
     zone_of = dict(zip(FIVE_NODES, zones, strict=True))
     sizes = Counter(zones)
-    for names in all_replica_sets(PARTITION_COUNT, zone_of, replicas):
+    for names in all_replica_sets(DEFAULT_PARTITIONS, zone_of, replicas):
         used = Counter(zone_of[name] for name in names)
         for zone, other in product(sizes, sizes):
             assert used[zone] <= used[other] + 1 or used[other] == sizes[other]

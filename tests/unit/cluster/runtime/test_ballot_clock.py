@@ -172,7 +172,6 @@ def test_small_wall_clock_step_is_followed_and_a_large_one_is_ignored() -> None:
     assert ballots.now_ms() == clock.wall_ms()
     for step_ms in (5_001, -3_600_000):
         before_ms = ballots.now_ms()
-
         clock.start_ms += step_ms
         assert ballots.sync_with_wall_clock(5.0) == step_ms / 1000
         assert ballots.now_ms() == before_ms
