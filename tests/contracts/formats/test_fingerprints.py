@@ -15,7 +15,7 @@ from kvstore.cluster.model.intents import TxnApplied, TxnOutcome
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, SetAction, TouchAction
 from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.model.requests import FencingToken as KeyFence
-from tests.contracts.formats.keyed_requests import STORES
+from tests.contracts.formats.idempotent_requests import STORES
 
 RELEASED = json.loads(Path(__file__).with_name("fingerprints.json").read_text())
 

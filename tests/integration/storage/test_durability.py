@@ -17,7 +17,7 @@ from kvstore.storage.engine import CommitFailed, DataDirectoryLocked
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
-from tests.integration.storage.children import KEYS_PER_BATCH, PARTITIONS, batch_number, hints_of
+from tests.integration.storage.child_processes import KEYS_PER_BATCH, PARTITIONS, batch_number, hints_of
 from tests.support.repository import ROOT
 
 Child = subprocess.Popen[str]
@@ -25,11 +25,11 @@ Child = subprocess.Popen[str]
 
 @pytest.fixture
 def child() -> Iterator[Callable[..., Child]]:
-    """Starts a child of tests/integration/storage/children.py; kills it by its own handle at the end."""
+    """Starts a child of tests/integration/storage/child_processes.py; kills it by its own handle at the end."""
     started: list[Child] = []
 
     def start(*arguments: object, under: tuple[str, ...] = ()) -> Child:
-        command = [*under, sys.executable, "-m", "tests.integration.storage.children", *map(str, arguments)]
+        command = [*under, sys.executable, "-m", "tests.integration.storage.child_processes", *map(str, arguments)]
         process = subprocess.Popen(command, cwd=ROOT, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         started.append(process)
         return process

@@ -18,7 +18,7 @@ from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.repository import ROOT
 
 MOUNT = 'mount -t tmpfs -o size=$1 none "$2" || exit 77; '
-CHILD = '"$3" -m tests.integration.storage.children '
+CHILD = '"$3" -m tests.integration.storage.child_processes '
 NO_MOUNT = 77
 
 

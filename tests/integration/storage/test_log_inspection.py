@@ -23,7 +23,7 @@ from kvstore.storage.engine import LOG_TRUNCATED_METADATA, DataDirectoryUnusable
 from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.log_inspection import find_log_corruption
-from tests.integration.storage.children import batch_number
+from tests.integration.storage.child_processes import batch_number
 from tests.support.repository import ROOT
 
 BATCHES = 20
@@ -93,7 +93,14 @@ class Log:
 def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with 20 batches, all acknowledged and all in the log alone, whose process was killed."""
     folder = tmp_path_factory.mktemp("killed")
-    command = [sys.executable, "-m", "tests.integration.storage.children", "write-and-hold", str(folder), str(BATCHES)]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.integration.storage.child_processes",
+        "write-and-hold",
+        str(folder),
+        str(BATCHES),
+    ]
     with subprocess.Popen(command, cwd=ROOT, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         try:

@@ -43,7 +43,7 @@ from kvstore.storage.sqlite.journals.state_journal import (
     decode_entry,
 )
 from kvstore.storage.sqlite.pragmas import apply_settings
-from tests.integration.storage.test_places_and_leaves import opened
+from tests.integration.storage.test_indexes_and_leaf_sums import opened
 from tests.support.engine_directories import value
 
 MANY = {b"key %03d" % number: value(5 + number, b"v%d" % number) for number in range(100)}

@@ -15,7 +15,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import HASH_BITS, hash_of
 from kvstore.storage.record import Record, ReplicaState
-from tests.integration.storage.children import change
+from tests.integration.storage.child_processes import change
 from tests.support.in_process_cluster import Cluster, form_cluster
 from tests.support.memory_engine import MemoryEngine
 

@@ -1,6 +1,6 @@
 """Sends one request of each form with an idempotency key, and reads back the fingerprints that the store recorded.
 
-fingerprints.json is the output of `python -m tests.contracts.formats.keyed_requests` in a checkout of commit 4ccdb3c.
+fingerprints.json is the output of `python -m tests.contracts.formats.idempotent_requests` in a checkout of commit 4ccdb3c.
 """
 
 from __future__ import annotations

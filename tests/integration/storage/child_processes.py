@@ -1,4 +1,4 @@
-"""Processes that the durability tests start, and kill: `python -m tests.integration.storage.children TASK FOLDER`."""
+"""Processes that the durability tests start, and kill: `python -m tests.integration.storage.child_processes TASK FOLDER`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes a sample of today's stored formats: `python -m tests.contracts.formats.make NAME`, from the project's root.
+"""Writes a sample of today's stored formats: `python -m tests.contracts.formats.make_sample NAME`, from the project's root.
 
 To be run once, when a format has changed, with the version that brings it; NAME is that version's. It makes
 NAME.tar.xz beside this file, which test_formats.py opens from then on, with all that came before.

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.cluster.membership.topology import decode_topology, encode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
-from tests.contracts.formats.make import HERE, Sample, read
+from tests.contracts.formats.make_sample import HERE, Sample, read
 
 
 @pytest.mark.parametrize("archive", sorted(HERE.glob("*.tar.xz")), ids=lambda path: path.name.partition(".")[0])
