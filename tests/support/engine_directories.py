@@ -1,4 +1,4 @@
-"""Folders of each kind of engine, and what is written to them: for the tests of the contract."""
+"""Data directories for both kinds of storage engine, and Hypothesis strategies for the data to store in them."""
 
 from __future__ import annotations
 
@@ -16,64 +16,65 @@ from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 
 
-class Folders:
-    """Folders of one kind of engine, by name; an engine made here is closed at the end of its test."""
+class EngineDirectories:
+    """Creates storage engines of one kind ("sqlite" or "memory") on named data directories, and closes them all."""
 
     def __init__(self, kind: str, root: Path) -> None:
         self.kind = kind
         self._root = root
         self._memory: dict[str, MemoryDirectory] = {}
-        self._made: list[StorageEngine] = []
+        self._engines: list[StorageEngine] = []
 
-    def engine(self, name: str = "folder") -> StorageEngine:
+    def create_engine(self, name: str = "data") -> StorageEngine:
         engine: StorageEngine
         if self.kind == "sqlite":
             engine = SqliteEngine(self._root / name)
         else:
             engine = MemoryEngine(self._memory.setdefault(name, MemoryDirectory()))
-        self._made.append(engine)
+        self._engines.append(engine)
         return engine
 
-    async def opened(self, name: str = "folder") -> StorageEngine:
-        engine = self.engine(name)
+    async def open_engine(self, name: str = "data") -> StorageEngine:
+        engine = self.create_engine(name)
         await engine.open()
         return engine
 
-    async def rot(self, engine: StorageEngine, key: bytes) -> None:
-        """Changes what the closed engine's folder holds of the key, without its checksum."""
+    async def corrupt_row(self, engine: StorageEngine, key: bytes) -> None:
+        """Change the stored row of a key without updating its checksum. The engine must be closed."""
         if isinstance(engine, MemoryEngine):
-            engine.corrupt_row(key, "rotten")
+            engine.corrupt_row(key, "corrupted by a test")
             return
-        with sqlite3.connect(self._root / "folder" / "kvstore.db") as database:
+        with sqlite3.connect(self._root / "data" / "kvstore.db") as database:
             changed = database.execute("UPDATE records SET promised = promised + 1 WHERE key = ?", (key,))
             assert changed.rowcount == 1
         database.close()
 
-    async def lose_leaves(self, engine: StorageEngine) -> None:
-        """Rots what the closed engine's folder holds of the hash trees."""
+    async def corrupt_leaves(self, engine: StorageEngine) -> None:
+        """Corrupt the stored hash tree leaves. The engine must be closed."""
         if isinstance(engine, MemoryEngine):
             engine.directory.leaves_are_corrupt = True
             return
-        with sqlite3.connect(self._root / "folder" / "kvstore.db") as database:
+        with sqlite3.connect(self._root / "data" / "kvstore.db") as database:
             changed = database.execute("UPDATE tree_journal SET changes = zeroblob(length(changes))")
             assert changed.rowcount >= 1
         database.close()
 
-    async def rot_hint(self, engine: StorageEngine, number: int) -> None:
-        """Changes a hint in the closed engine's folder, without its checksum."""
+    async def corrupt_hint(self, engine: StorageEngine, number: int) -> None:
+        """Change a stored hint without updating its checksum. The engine must be closed."""
         if isinstance(engine, MemoryEngine):
-            engine.directory.corrupt_hints[number] = "rotten"
+            engine.directory.corrupt_hints[number] = "corrupted by a test"
             return
-        with sqlite3.connect(self._root / "folder" / "kvstore.db") as database:
+        with sqlite3.connect(self._root / "data" / "kvstore.db") as database:
             assert database.execute("UPDATE hints SET sole = 1 - sole WHERE number = ?", (number,)).rowcount == 1
         database.close()
 
     async def close(self) -> None:
-        for engine in self._made:
+        for engine in self._engines:
             await engine.close()
 
 
-def value(ballot: int, content: bytes = b"v", **fields: object) -> ReplicaState:
+def accepted(ballot: int, content: bytes = b"v", **fields: object) -> ReplicaState:
+    """Return the state of a key that has accepted a strong write under this ballot."""
     return ReplicaState(ballot, Record(ballot, ballot, False, content, **fields))  # type: ignore[arg-type]
 
 
@@ -87,14 +88,14 @@ states = st.builds(ReplicaState, ballots, st.none() | records)
 keys = st.binary(min_size=1, max_size=20) | st.sampled_from([b"\0", b"\xff", b"\xff\xff", b"a\0b", b"'; DROP--"])
 
 
-def run_in(kind: str, path: Path, test: Callable[[Folders], object]) -> None:
-    """Runs a coroutine function over fresh folders, for tests whose examples need one each."""
+def run_with_directories(kind: str, path: Path, test: Callable[[EngineDirectories], object]) -> None:
+    """Run an async test body on new data directories. Hypothesis tests need this, as their examples share fixtures."""
 
     async def body() -> None:
-        folders = Folders(kind, path)
+        directories = EngineDirectories(kind, path)
         try:
-            await test(folders)  # type: ignore[misc]
+            await test(directories)  # type: ignore[misc]
         finally:
-            await folders.close()
+            await directories.close()
 
     asyncio.run(body())

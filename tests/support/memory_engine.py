@@ -1,7 +1,8 @@
-"""MemoryEngine: the engine's meaning in dictionaries, and a disk that tests and the simulator can pull the plug on.
+"""An in-memory StorageEngine that tests and the simulator can crash at any commit.
 
-No threads, no clock, no dice but the incarnation, which can be given: with a deterministic event loop, a run is
-repeatable. What survives a crash is in the MemoryDirectory; what does not is in the MemoryEngine.
+The engine uses no threads and no clock. Its only random value is the incarnation, which the caller can supply, so a run
+on a deterministic event loop is repeatable. MemoryDirectory holds the data that survives a crash, and MemoryEngine
+holds the rest. See storage/engine.py for what each method of the interface does.
 """
 
 from __future__ import annotations
@@ -36,20 +37,20 @@ from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.request_log import request_log_digest
 from kvstore.storage.sqlite.rows import format_key
 
-_NEVER_HEARD_OF = ReplicaState()
+_UNKNOWN_KEY = ReplicaState()
 
 
 def _new_incarnation() -> str:
     return secrets.token_hex(16)
 
 
-async def _one_turn() -> None:
+async def _one_tick() -> None:
     await asyncio.sleep(0)
 
 
 @dataclass(slots=True)
 class MemoryDirectory:
-    """What is committed: the disk of a MemoryEngine. Survives its engine, and serves one at a time."""
+    """The committed data of a MemoryEngine. The directory outlives its engine, and one engine uses it at a time."""
 
     incarnation: str = field(default_factory=_new_incarnation)
     commit_sequence: int = 0
@@ -58,25 +59,25 @@ class MemoryDirectory:
     displaced_writes: dict[tuple[bytes, int], Record] = field(default_factory=dict)
     leaves: dict[int, int] = field(default_factory=dict)
     leaves_are_corrupt: bool = False
-    """Set by a test: what is on disk of the leaves has rotted."""
+    """A test sets this flag to simulate corruption of the stored hash tree leaves."""
     hints: dict[int, Hint] = field(default_factory=dict)
     numbers: dict[bytes, int] = field(default_factory=dict)
-    """The number of each key's row. A row that is made takes the one behind the highest, as a table's do."""
+    """The row number of each key. As with SQLite's rowids, a new row gets the highest number plus one."""
     corrupt_rows: dict[bytes, str] = field(default_factory=dict)
-    """Keys whose row has rotted, with the reason; writing the key anew mends it."""
+    """The error text for each key whose row is corrupt. Writing the key again repairs the row."""
     corrupt_hints: dict[int, str] = field(default_factory=dict)
-    """Hints that have rotted, with the reason."""
+    """The error text for each corrupt hint, by hint number."""
     log_truncation_reason: str | None = None
-    """Set by a test that takes commits away; None again once the fact LOG_TRUNCATED_METADATA is written empty."""
+    """A test sets this reason to simulate lost commits. Writing an empty LOG_TRUNCATED_METADATA entry clears it."""
     corruption_reason: str | None = None
-    """Why it must not be opened again."""
+    """The reason that was passed to `mark_corrupt`. If it is set, opening the directory fails."""
     bytes_free: int = 1 << 40
-    """Room on the disk; a write into less than none of it fails with OutOfDiskSpace."""
+    """The free disk space. If it is zero or less, every write fails with OutOfDiskSpace."""
     bytes_total: int = 1 << 40
     in_use: bool = False
 
     def apply(self, batch: StorageBatch) -> None:
-        """Commits the batch, all of it at once."""
+        """Commit the batch atomically."""
         self.states.update((key, _as_stored(state)) for key, state in batch.states.items())
         for key in batch.states:
             self.number_of(key)
@@ -94,67 +95,64 @@ class MemoryDirectory:
         for number in (*batch.hints, *batch.drop_hints):
             self.corrupt_hints.pop(number, None)
         self.displaced_writes.update(batch.displaced)
-        for kept in batch.drop_displaced:
-            self.displaced_writes.pop(kept, None)
+        for displaced_id in batch.drop_displaced:
+            self.displaced_writes.pop(displaced_id, None)
         self.metadata.update(batch.metadata)
         if batch.metadata.get(LOG_TRUNCATED_METADATA) == b"":
             self.log_truncation_reason = None
         self.commit_sequence += 1
 
     def number_of(self, key: bytes) -> int:
-        """The number of the key's row, which it is given if it has none."""
+        """Return the row number of a key, assigning a new number if the key has none."""
         number = self.numbers.get(key)
         if number is None:
             number = self.numbers[key] = next(reversed(self.numbers.values()), 0) + 1
         return number
 
     def remove(self, key: bytes) -> None:
-        """Removes the key's row, if there is one."""
+        """Remove the key's row, if there is one."""
         self.states.pop(key, None)
         self.numbers.pop(key, None)
         self.corrupt_rows.pop(key, None)
 
 
 class MemoryEngine:
-    """An Engine over a MemoryDirectory.
+    """A StorageEngine that keeps its data in a MemoryDirectory.
 
-    commit_delay is awaited between the start of a write and its commit: the time in which a crash loses it.
+    The engine awaits `commit_delay` between the start of a write and its commit. A crash in that interval loses the
+    write.
     """
 
     def __init__(
-        self, directory: MemoryDirectory | None = None, *, commit_delay: Callable[[], Awaitable[None]] = _one_turn
+        self, directory: MemoryDirectory | None = None, *, commit_delay: Callable[[], Awaitable[None]] = _one_tick
     ) -> None:
         self.directory = directory if directory is not None else MemoryDirectory()
         self._commit_delay = commit_delay
         self._last_write: asyncio.Task[None] | None = None
-        self._unusable: StorageError | None = StorageError("this engine is not open. Nothing was read or written.")
-        self._failing: tuple[str, bool] | None = None
+        self._unusable: StorageError | None = StorageError(
+            "The storage engine is not open. Nothing was read or written."
+        )
+        self._next_failure: tuple[str, bool] | None = None
         self._leaves: dict[int, int] = {}
 
     @property
     def incarnation(self) -> str:
-        """See Engine."""
         return self.directory.incarnation
 
     @property
     def commit_sequence(self) -> int:
-        """See Engine."""
         return self.directory.commit_sequence
 
     @property
     def metadata(self) -> Mapping[str, bytes]:
-        """See Engine."""
         return MappingProxyType(self.directory.metadata)
 
     async def open(self) -> None:
-        """See Engine."""
         if self.directory.in_use:
-            raise DataDirectoryLocked(
-                "another engine uses this directory; Nothing was changed. Close or crash it first"
-            )
+            raise DataDirectoryLocked("Data directory locked by another engine. Nothing was changed.")
         if self.directory.corruption_reason is not None:
             raise DataDirectoryCorrupt(
-                f"this directory was found to be damaged when it was last used: {self.directory.corruption_reason}"
+                f"Corrupt data directory, as detected when it was last used: {self.directory.corruption_reason}"
             )
         self.directory.in_use = True
         self._unusable = None
@@ -162,34 +160,33 @@ class MemoryEngine:
             self._leaves = {leaf: total for leaf, total in self.directory.leaves.items() if total}
 
     async def write(self, batch: StorageBatch) -> None:
-        """See Engine. In a task of its own, because cancelling the caller must not undo it."""
-        self._refuse_if_unusable()
+        """Commit the batch in a separate task, so that cancelling the caller does not undo the write."""
+        self._check_usable()
         self._last_write = asyncio.get_running_loop().create_task(self._commit(batch, self._last_write))
         await asyncio.shield(self._last_write)
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
-        """See Engine."""
-        self._refuse_if_unusable()
-        damaged = self.directory.corrupt_rows
+        self._check_usable()
+        corrupt = self.directory.corrupt_rows
         return {
-            key: CorruptState(damaged[key]) if key in damaged else self.directory.states.get(key, _NEVER_HEARD_OF)
+            key: CorruptState(corrupt[key]) if key in corrupt else self.directory.states.get(key, _UNKNOWN_KEY)
             for key in keys
         }
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
-        """See Engine."""
-        self._refuse_if_unusable()
-        records = {key: self.directory.states.get(key, _NEVER_HEARD_OF).record for key in keys}
-        damaged = self.directory.corrupt_rows
+        self._check_usable()
+        records = {key: self.directory.states.get(key, _UNKNOWN_KEY).record for key in keys}
+        corrupt = self.directory.corrupt_rows
         return [
-            ScanEntry.from_record(key, one, values=False) for key, one in records.items() if one and key not in damaged
+            ScanEntry.from_record(key, record, values=False)
+            for key, record in records.items()
+            if record and key not in corrupt
         ]
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:
-        """See Engine."""
-        self._refuse_if_unusable()
+        self._check_usable()
         entries: list[ScanEntry] = []
         value_bytes = 0
         for key in sorted(key for key in self.directory.states if key.startswith(prefix)):
@@ -202,65 +199,60 @@ class MemoryEngine:
             if len(entries) >= limit or (values and entries and value_bytes >= value_bytes_max):
                 return ScanPage(entries, complete=False)
             if record is None or reason is not None:
-                raise StorageError(f"the listing can't go on at key {format_key(key)}: {reason}")
+                raise StorageError(f"Listing failed at key {format_key(key)}: {reason}")
             entry = ScanEntry.from_record(key, record, values)
             entries.append(entry)
             value_bytes += entry.size
         return ScanPage(entries, complete=True)
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
-        """See Engine."""
-        self._refuse_if_unusable()
+        self._check_usable()
         return dict(self.directory.displaced_writes)
 
     @property
     def log_truncation_reason(self) -> str | None:
-        """See Engine."""
         return self.directory.log_truncation_reason
 
     @property
     def leaves(self) -> Mapping[int, int]:
-        """See Engine."""
         return self._leaves
 
     @property
     def leaves_are_corrupt(self) -> bool:
-        """See Engine."""
         return self.directory.leaves_are_corrupt
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
-        """See Engine."""
-        self._refuse_if_unusable()
+        self._check_usable()
         return sorted(key for key in {*self.directory.states, *self.directory.corrupt_rows} if key > after)[:limit]
 
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
-        """See Engine."""
-        self._refuse_if_unusable()
-        places = sorted(
-            (place, key)
+        self._check_usable()
+        positions = sorted(
+            (key_hash, key)
             for key in self.directory.states
-            if start <= (place := hash_of(key)) < end and (after is None or (place, key) > after)
+            if start <= (key_hash := hash_of(key)) < end and (after is None or (key_hash, key) > after)
         )
-        rows = [_row_of(key, self.directory.states[key]) for _, key in places[:limit]]
-        return RowPage(rows, complete=len(places) <= limit)
+        rows = [_summarize(key, self.directory.states[key]) for _, key in positions[:limit]]
+        return RowPage(rows, complete=len(positions) <= limit)
 
     async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
-        """See Engine."""
-        self._refuse_if_unusable()
+        self._check_usable()
         records = {key: state.record for key, state in self.directory.states.items() if start <= hash_of(key) < end}
-        sizes = [len(key) + len(one.value) for key, one in records.items() if one is not None and one.value is not None]
+        sizes = [
+            len(key) + len(record.value)
+            for key, record in records.items()
+            if record is not None and record.value is not None
+        ]
         return len(sizes), sum(sizes)
 
     async def expiring(
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
     ) -> list[tuple[bytes, int]]:
-        """See Engine."""
         page = await self.scan(prefix, after, len(self.directory.states), False, 0)
-        moments = [(entry.key, entry.record.expires_at_ms) for entry in page.entries]
-        return [one for one in moments if from_ms <= one[1] <= until_ms][:limit]
+        expiries = [(entry.key, entry.record.expires_at_ms) for entry in page.entries]
+        return [expiry for expiry in expiries if from_ms <= expiry[1] <= until_ms][:limit]
 
     async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
-        """See Engine."""
         page = await self.rows(start, end, None, len(self.directory.states))
         return [
             row.key
@@ -271,123 +263,117 @@ class MemoryEngine:
         ]
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
-        """See Engine."""
-        self._refuse_if_unusable()
+        self._check_usable()
         found: dict[int, Hint] = {}
-        damaged: dict[int, str] = {}
+        corrupt: dict[int, str] = {}
         size = 0
         for number in sorted(number for number in self.directory.hints if number > after):
             if len(found) >= limit or (found and size >= value_bytes_max):
-                return HintPage(found, complete=False, corrupt=damaged)
+                return HintPage(found, complete=False, corrupt=corrupt)
             if number in self.directory.corrupt_hints:
-                damaged[number] = self.directory.corrupt_hints[number]
+                corrupt[number] = self.directory.corrupt_hints[number]
                 continue
             found[number] = self.directory.hints[number]
             size += len(found[number].record.value or b"")
-        return HintPage(found, complete=True, corrupt=damaged)
+        return HintPage(found, complete=True, corrupt=corrupt)
 
     async def scrub(self, after: int, limit: int) -> ScrubPage:
-        """See Engine."""
-        self._refuse_if_unusable()
+        self._check_usable()
         keys = {self.directory.number_of(key): key for key in self.directory.states}
         rows = sorted(number for number in keys if number > after)
-        some = rows[:limit]
-        damaged = self.directory.corrupt_rows
-        rotten = [CorruptRow(row, keys[row], damaged[keys[row]]) for row in some if keys[row] in damaged]
+        checked = rows[:limit]
+        corrupt = self.directory.corrupt_rows
+        corrupt_found = [CorruptRow(row, keys[row], corrupt[keys[row]]) for row in checked if keys[row] in corrupt]
         if len(rows) > limit:
-            return ScrubPage(len(some), rotten, some[-1])
-        rotten += [
+            return ScrubPage(len(checked), corrupt_found, checked[-1])
+        corrupt_found += [
             CorruptRow(0, self.directory.hints[number].key, reason)
             for number, reason in sorted(self.directory.corrupt_hints.items())
         ]
-        others = len(self.directory.displaced_writes) + len(self.directory.hints)
-        return ScrubPage(len(some) + others, rotten, None)
+        other_rows = len(self.directory.displaced_writes) + len(self.directory.hints)
+        return ScrubPage(len(checked) + other_rows, corrupt_found, None)
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
-        """See Engine."""
-        self._refuse_if_unusable()
-        still = [key for key in self.directory.corrupt_rows if self.directory.number_of(key) in rows]
-        for key in still:
+        self._check_usable()
+        corrupt_keys = [key for key in self.directory.corrupt_rows if self.directory.number_of(key) in rows]
+        for key in corrupt_keys:
             self.directory.remove(key)
-        self.directory.commit_sequence += bool(still)
+        self.directory.commit_sequence += bool(corrupt_keys)
 
     async def compact(self, remaining: range | None, limit: int) -> range:
-        """See Engine. There are no gaps."""
-        self._refuse_if_unusable()
+        """Return an empty range, because there are no pages to compact."""
+        self._check_usable()
         return range(0)
 
     async def reclaim(self, bytes_max: int) -> int:
-        """See Engine. There is nothing to give back."""
-        self._refuse_if_unusable()
+        """Return 0, because there is no disk space to reclaim."""
+        self._check_usable()
         return 0
 
     def free_bytes(self) -> tuple[int, int]:
-        """See Engine."""
         return self.directory.bytes_free, self.directory.bytes_total
 
     def log_bytes(self) -> int:
-        """See Engine. There is none."""
+        """Return 0, because there is no write-ahead log."""
         return 0
 
     def mark_corrupt(self, reason: str) -> None:
-        """See Engine."""
         self.directory.corruption_reason = reason
 
     async def close(self) -> None:
-        """See Engine."""
         if self._last_write is not None:
             await asyncio.wait([self._last_write])
-        self._leave(StorageError("this engine is closed. Nothing was read or written."))
+        self._release_directory(StorageError("The storage engine is closed. Nothing was read or written."))
 
     def crash(self) -> None:
-        """The plug is pulled: a write under way is lost and its caller cancelled; this engine refuses everything.
+        """Simulate a power failure: lose the write in progress, cancel its caller, and reject all further calls.
 
-        What was committed is in `directory`, for a new engine: `MemoryEngine(crashed.directory)`.
+        To restart with the committed data, create `MemoryEngine(crashed.directory)`.
         """
         if self._last_write is not None:
             self._last_write.cancel()
-        self._leave(StorageError("this engine has crashed; what it had not committed is lost"))
+        self._release_directory(StorageError("The storage engine has crashed. Uncommitted writes are lost."))
 
     def fail_next_commit(self, reason: str, *, applied: bool = False) -> None:
-        """Makes the next commit raise CommitFailed, after it was applied or without: a real disk does either."""
-        self._failing = (reason, applied)
+        """Make the next commit raise CommitFailed. As on a real disk, the batch may have been `applied` anyway."""
+        self._next_failure = (reason, applied)
 
     def corrupt_row(self, key: bytes, reason: str) -> None:
-        """Rots the row of a key: it loads as Damaged, and a scan that meets it fails, until it is written anew."""
+        """Corrupt the row of a key. Until the key is written again, it loads as CorruptState and makes scans fail."""
         self.directory.corrupt_rows[key] = reason
 
     async def _commit(self, batch: StorageBatch, previous: asyncio.Task[None] | None) -> None:
-        if previous is not None and not previous.done():  # its caller was cancelled, it was not
+        if previous is not None and not previous.done():  # The previous write continues if its caller is cancelled.
             await asyncio.wait([previous])
         await self._commit_delay()
-        self._refuse_if_unusable()
+        self._check_usable()
         if self.directory.bytes_free <= 0:
             raise OutOfDiskSpace("Disk full. Nothing was written.")
-        if self._failing is None:
+        if self._next_failure is None:
             self.directory.apply(batch)
             return
-        reason, applied = self._failing
+        reason, applied = self._next_failure
         if applied:
             self.directory.apply(batch)
         self._unusable = CommitFailed(f"{reason}; what was being written may or may not be on disk")
         raise self._unusable
 
-    def _leave(self, why: StorageError) -> None:
+    def _release_directory(self, error: StorageError) -> None:
         if isinstance(self._unusable, CommitFailed) or self._unusable is None:
             self.directory.in_use = False
-        self._unusable = why
+        self._unusable = error
 
-    def _refuse_if_unusable(self) -> None:
+    def _check_usable(self) -> None:
         if self._unusable is not None:
             raise type(self._unusable)(str(self._unusable))
 
 
 def _as_stored(state: ReplicaState) -> ReplicaState:
-    """Without the floor, which is not a row's but a partition's."""
+    """Return the state without its GC watermark, which is stored per partition and not per row."""
     return ReplicaState(state.promised, state.record) if state.watermark else state
 
 
-def _row_of(key: bytes, state: ReplicaState) -> RowSummary:
+def _summarize(key: bytes, state: ReplicaState) -> RowSummary:
     record = state.record
     if record is None:
         return RowSummary(key, state.promised, NONE, NONE, False, 0)

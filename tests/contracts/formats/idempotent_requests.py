@@ -1,6 +1,6 @@
 """Sends one request of each form with an idempotency key, and reads back the fingerprints that the store recorded.
 
-fingerprints.json is the output of `python -m tests.contracts.formats.idempotent_requests` in a checkout of commit 4ccdb3c.
+fingerprints.json holds the output of this module when it is run as a script against commit 4ccdb3c.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ def send_calls(address):
             lambda **key: db.delete_prefix("clé", **key),
         ]
         for number, call in enumerate(calls):
-            with suppress(kvstore.ConditionFailed, kvstore.BadFence):  # these results are recorded, too
+            with suppress(kvstore.ConditionFailed, kvstore.BadFence):  # Failed requests are recorded too.
                 call(idempotency_key=f"call {number}")
 
 
 def send_invalid_batches(address):
-    """Send each kind of invalid operation, because a file and etcd hash the error of such an operation."""
+    """Send each kind of invalid operation, because the file and etcd backends hash the error of such an operation."""
     operations = [
         Put("k" * 1_025, "v"),
         Get("nul\0"),
@@ -88,38 +88,38 @@ def send_http_requests(address):
             client.call(method, path, body, {**headers, "Idempotency-Key": f"request {number}"})
 
 
-def recorded_by_a_file(folder):
-    send_calls(f"file:{folder / 'app.db'}")
-    send_invalid_batches(f"file:{folder / 'app.db'}")
-    with closing(sqlite3.connect(folder / "app.db")) as database:
+def recorded_by_file(directory):
+    send_calls(f"file:{directory / 'app.db'}")
+    send_invalid_batches(f"file:{directory / 'app.db'}")
+    with closing(sqlite3.connect(directory / "app.db")) as database:
         rows = database.execute("SELECT key, beside FROM registers").fetchall()
     return {key[8:].hex(): fingerprint.hex() for key, fingerprint in rows if key.startswith(b"\0answer/")}
 
 
-def recorded_by_a_node(folder):
-    with ClusterHarness(folder, 1, replicas=1) as cluster:
+def recorded_by_node(directory):
+    with ClusterHarness(directory, 1, replicas=1) as cluster:
         send_calls(cluster.url("n1"))
         send_http_requests(cluster.http_address("n1"))
         cluster.terminate("n1")
-        (file,) = (one for one in cluster.data("n1").iterdir() if one.suffix in (".db", ".sqlite", ".sqlite3"))
+        (file,) = (path for path in cluster.data("n1").iterdir() if path.suffix in (".db", ".sqlite", ".sqlite3"))
         with closing(sqlite3.connect(file)) as database:
             rows = database.execute("SELECT key, value FROM records WHERE value IS NOT NULL").fetchall()
-    notes = {key: msgpack.decode(value)[0] for key, value in rows if key.startswith(b"\0answer/")}
-    verdicts = {key: msgpack.decode(value)[0][2] for key, value in rows if key.startswith(b"\0decision/")}
-    return {key[1:].decode(): fingerprint.hex() for key, fingerprint in (notes | verdicts).items()}
+    responses = {key: msgpack.decode(value)[0] for key, value in rows if key.startswith(b"\0answer/")}
+    outcomes = {key: msgpack.decode(value)[0][2] for key, value in rows if key.startswith(b"\0decision/")}
+    return {key[1:].decode(): fingerprint.hex() for key, fingerprint in (responses | outcomes).items()}
 
 
-def recorded_by_etcd(folder):
-    with EtcdCluster(folder, 1) as etcd:
+def recorded_by_etcd(directory):
+    with EtcdCluster(directory, 1) as etcd:
         send_calls(etcd.address)
         send_invalid_batches(etcd.address)
         first, end = (b64encode(key).decode() for key in (b"__kvstore/once/", b"__kvstore/once0"))
-        cells = etcd.call("kv/range", key=first, range_end=end)["kvs"]
-    marks = {b64decode(cell["key"]).decode(): json.loads(b64decode(cell["value"])) for cell in cells}
-    return {key.rpartition("/")[2]: mark["asked"] for key, mark in marks.items() if "asked" in mark}
+        entries = etcd.call("kv/range", key=first, range_end=end)["kvs"]
+    records = {b64decode(entry["key"]).decode(): json.loads(b64decode(entry["value"])) for entry in entries}
+    return {key.rpartition("/")[2]: record["asked"] for key, record in records.items() if "asked" in record}
 
 
-STORES = {"file": recorded_by_a_file, "node": recorded_by_a_node, "etcd": recorded_by_etcd}
+STORES = {"file": recorded_by_file, "node": recorded_by_node, "etcd": recorded_by_etcd}
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:

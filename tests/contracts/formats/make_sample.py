@@ -1,7 +1,8 @@
-"""Writes a sample of today's stored formats: `python -m tests.contracts.formats.make_sample NAME`, from the project's root.
+"""Writes a sample of the current storage formats: a node's data directory and an embedded file.
 
-To be run once, when a format has changed, with the version that brings it; NAME is that version's. It makes
-NAME.tar.xz beside this file, which test_formats.py opens from then on, with all that came before.
+Whenever a format changes, run `python -m tests.contracts.formats.make_sample NAME` once from the project root, where
+NAME identifies the version that introduces the format. The script writes NAME.tar.xz next to this file.
+test_stored_samples.py checks that every such archive can still be read.
 """
 
 from __future__ import annotations
@@ -32,13 +33,15 @@ from tests.support.cluster_harness import wait_until
 from tests.support.ports import PortBlock
 
 HERE = Path(__file__).parent
-LASTING = 40_000_000.0
-"""Seconds: over a year, so that nothing expires while a sample is made. Afterwards it may: nobody asks a clock then."""
+LONG_TTL_S = 40_000_000.0
+"""More than a year, so that nothing expires while a sample is written. Reading a sample ignores expiry times."""
 
 
-def write_node(folder: Path) -> None:
-    """Fills a node's folder with a bit of everything, and kills the node in the middle of a change of members, after
-    one that was aborted: its log is part of the sample."""
+def write_node(directory: Path) -> None:
+    """Write sample data to a node, and kill the node so that its write-ahead log is part of the sample.
+
+    The node is killed during a membership change, after an earlier change was aborted.
+    """
     ports = PortBlock()
     program = [sys.executable, "-m", "kvstore"]
     endpoint = f"http://127.0.0.1:{ports.base}"
@@ -48,19 +51,22 @@ def write_node(folder: Path) -> None:
         addresses = ("--http", f"127.0.0.1:{ports.base + index}", "--peer", f"127.0.0.1:{ports.base + 100 + index}")
         return subprocess.Popen([*program, "serve", "--name", f"n{index + 1}", "--data", data, *addresses, *flags])
 
-    def begin_to_join() -> None:
+    def start_join() -> None:
         subprocess.run([*program, "cluster", "join", "n2", "--endpoints", endpoint], check=True)
         urlopen(Request(f"{endpoint}/v1/cluster/commit", b"{}", {"Content-Type": "application/json"})).close()
-        wait_until(lambda: b"streaming" in urlopen(f"{endpoint}/v1/cluster/progress").read(), "the stream")
+        wait_until(lambda: b"streaming" in urlopen(f"{endpoint}/v1/cluster/progress").read(), "rebalancing to start")
 
-    with tempfile.TemporaryDirectory() as other:
-        nodes = serve(0, folder, "--members", f"n1={peer}"), serve(1, other, "--join", peer, "--move-bytes-per-s=1KiB")
+    with tempfile.TemporaryDirectory() as joining_directory:
+        nodes = (
+            serve(0, directory, "--members", f"n1={peer}"),
+            serve(1, joining_directory, "--join", peer, "--move-bytes-per-s=1KiB"),
+        )
         try:
             with kvstore.connect(endpoint, timeout=60) as db:
-                fill(db)
-            begin_to_join()
+                write_sample_data(db)
+            start_join()
             subprocess.run([*program, "cluster", "abort", "--endpoints", endpoint], check=True)
-            begin_to_join()
+            start_join()
         finally:
             for node in nodes:
                 node.send_signal(signal.SIGKILL)
@@ -69,13 +75,13 @@ def write_node(folder: Path) -> None:
 
 
 def write_file(path: Path) -> None:
-    """The same for an embedded file."""
+    """Write sample data to an embedded file."""
     with kvstore.open(path) as db:
-        fill(db)
+        write_sample_data(db)
 
 
-def fill(db: Any) -> None:
-    """Values of all kinds, and what is remembered of those that are gone."""
+def write_sample_data(db: Any) -> None:
+    """Write every kind of value, as well as tombstones and fencing tokens."""
     for number in range(30):
         db.put(f"plain/{number}", b"value %d" % number, consistency=("strong", "weak", "eventual")[number % 3])
     for number in range(0, 30, 7):
@@ -85,65 +91,66 @@ def fill(db: Any) -> None:
     db.put("empty", b"")
     db.put("large", bytes(range(256)) * 100)
     db.put("schlüssel", b"wert")
-    db.put("lasting", b"for a year", ttl=LASTING)
-    with db.lock("job", ttl=30) as held:
-        db.put("fenced", b"under a lock", fence=held)
-        db.put("fenced and gone", b"under a lock", fence=held)
-        db.delete("fenced and gone", fence=held)
-    time.sleep(1)  # what was sent to the disk for nobody's sake is there, too
+    db.put("lasting", b"for a year", ttl=LONG_TTL_S)
+    with db.lock("job", ttl=30) as lock:
+        db.put("fenced", b"under a lock", fence=lock)
+        db.put("fenced and gone", b"under a lock", fence=lock)
+        db.delete("fenced and gone", fence=lock)
+    time.sleep(1)  # Let background writes, which no request waits for, reach the disk.
 
 
 class Sample(msgspec.Struct):
-    """All that a sample holds."""
+    """The decoded contents of a sample archive."""
 
     incarnation: str
     commit_sequence: int
-    facts: dict[str, bytes]
+    metadata: dict[str, bytes] = msgspec.field(name="facts")
     states: dict[bytes, ReplicaState]
     entries: dict[bytes, Record]
-    """Of the embedded file, and so are its registers."""
+    """The keys of the embedded file."""
     registers: dict[bytes, RegisterRow]
+    """The internal registers of the embedded file, such as its locks."""
 
 
-def read(root: Path) -> Sample:
-    """What today's version finds in a sample's folder."""
+def read_sample(root: Path) -> Sample:
+    """Read an unpacked sample with the current code."""
     return Sample(*asyncio.run(read_node(root / "node")), *read_file(root / "file.db"))
 
 
-async def read_node(folder: Path) -> tuple[str, int, dict[str, bytes], dict[bytes, ReplicaState]]:
-    engine = SqliteEngine(folder)
+async def read_node(directory: Path) -> tuple[str, int, dict[str, bytes], dict[bytes, ReplicaState]]:
+    engine = SqliteEngine(directory)
     await engine.open()
     page = await engine.rows(0, 1 << HASH_BITS, None, 10_000)
     states = await engine.load([row.key for row in page.rows])
-    told = engine.incarnation, engine.commit_sequence, dict(engine.metadata)
+    header = engine.incarnation, engine.commit_sequence, dict(engine.metadata)
     await engine.close()
     assert not any(isinstance(state, CorruptState) for state in states.values())
-    return *told, cast(dict[bytes, ReplicaState], states)
+    return *header, cast(dict[bytes, ReplicaState], states)
 
 
 def read_file(path: Path) -> tuple[dict[bytes, Record], dict[bytes, RegisterRow]]:
-    def look(file: ReadTransaction) -> tuple[dict[bytes, Record], dict[bytes, RegisterRow]]:
+    def read_all(file: ReadTransaction) -> tuple[dict[bytes, Record], dict[bytes, RegisterRow]]:
         listed, _ = file.scan(b"", None, 10_000, False, 0)
         entries = {entry.key: file.entry(entry.key) for entry in listed}
         return cast(dict[bytes, Record], entries), dict(file.registers(b"", b"\xff", 10_000))
 
     file = SharedFile(path)
     try:
-        return file.read(look)
+        return file.read(read_all)
     finally:
         file.close()
 
 
 def main(name: str) -> None:
-    """Makes the sample."""
-    with tempfile.TemporaryDirectory() as made:
-        root = Path(made) / name
-        copy = Path(made) / "copy"
+    """Write the sample archive NAME.tar.xz."""
+    with tempfile.TemporaryDirectory() as temporary:
+        root = Path(temporary) / name
+        copy = Path(temporary) / "copy"
         root.mkdir()
         write_node(root / "node")
         write_file(root / "file.db")
-        shutil.copytree(root, copy)  # reading changes what was killed
-        (root / "expected.msgpack").write_bytes(msgspec.msgpack.encode(read(copy)))
+        shutil.copytree(root, copy)  # Opening a killed node's data directory changes it, so read a copy.
+        (root / "expected.msgpack").write_bytes(msgspec.msgpack.encode(read_sample(copy)))
         with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
             archive.add(root, name)
 

@@ -19,28 +19,34 @@ from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
 
-def test_the_idempotency_record_of_a_batch_is_read_as_it_was_written() -> None:
+def test_pinned_idempotency_record_of_a_batch_is_decoded() -> None:
     written = bytes.fromhex("96c4016cc40172ccc8a168c40162c40176")
     assert msgpack.decode(written, type=_ResponseRecord) == _ResponseRecord(
         b"l", b"r", 200, "h", b"b", versioned_fingerprint=b"v"
     )
 
 
-def test_the_idempotency_record_on_etcd_is_read_as_it_was_written() -> None:
+def test_pinned_idempotency_record_of_etcd_is_decoded() -> None:
     written = b'{"attempt":1,"asked":"6c","results":[7],"fingerprint":"76"}'
     assert json.decode(written, type=_StoredRecord) == _StoredRecord(
         1, legacy_fingerprint="6c", results=[7], fingerprint="76"
     )
 
 
-def test_a_file_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: Path) -> None:
+def test_file_backend_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: Path) -> None:
     file = SharedFile(tmp_path / "file.db")
     try:
         file.write(
-            lambda writing: idempotency.run_once("order-7", Fingerprints(b"v", b"l"), lambda *_: [7], writing, 0)
+            lambda transaction: idempotency.run_once(
+                "order-7", Fingerprints(b"v", b"l"), lambda *_: [7], transaction, 0
+            )
         )
         stored = dict(
-            file.read(lambda reading: reading.registers(REGISTER_PREFIX + b"answer/", REGISTER_PREFIX + b"answer0", 10))
+            file.read(
+                lambda transaction: transaction.registers(
+                    REGISTER_PREFIX + b"answer/", REGISTER_PREFIX + b"answer0", 10
+                )
+            )
         )
     finally:
         file.close()
@@ -49,15 +55,15 @@ def test_a_file_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: 
     )
 
 
-def test_a_node_reads_from_its_data_directory_that_a_restore_is_unfinished(tmp_path: Path) -> None:
-    async def store_the_sample(folder: Path) -> None:
-        engine = SqliteEngine(folder)
+def test_node_reports_an_unfinished_restore_from_pinned_metadata(tmp_path: Path) -> None:
+    async def write_restore_state(directory: Path) -> None:
+        engine = SqliteEngine(directory)
         await engine.open()
         await engine.write(StorageBatch(metadata={"restore_state": b"3596400000001"}))
         await engine.close()
 
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
         assert cluster.terminate("n1") == 0
-        asyncio.run(store_the_sample(cluster.data("n1")))
+        asyncio.run(write_restore_state(cluster.data("n1")))
         cluster.spawn("n1")
         wait_until(lambda: "--accept-partial" in str(cluster.unready_reason("n1")), "the node to report the restore")

@@ -1,4 +1,4 @@
-"""The first format of backups, and what nodes say and keep for them: later versions must read it."""
+"""Pinned samples of backup format 1 and of the snapshot messages between nodes. Later releases must read them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvstore.storage.record import Record
 from kvstore.tools.backup.file import Backup, BackupHeader, BackupTrailer, CorruptBackup
 
 SAMPLE = Path(__file__).with_name("format-1.kvbackup")
-HEAD = BackupHeader("name", 1, "cluster", "base", b"base.kvbackup")
+HEADER = BackupHeader("name", 1, "cluster", "base", b"base.kvbackup")
 ENTRIES = [SnapshotEntry(b"gone"), SnapshotEntry(b"key", 2, b"value", "text/plain", 3, {"lock": 4})]
 REQUESTS = RequestFrame(
     7,
@@ -31,25 +31,28 @@ REQUESTS = RequestFrame(
 REPLIES = ReplyFrame(7, [*enumerate([SnapshotAck(1), ReadSnapshotReply({b"k": Record(2, 1, False, b"v")}, b"l")])])
 
 
-def test_a_backup_is_read_as_it_was_written() -> None:
+def test_pinned_backup_file_is_decoded() -> None:
     backup = Backup(SAMPLE)
-    mark, *entries = backup.entries()
-    assert (backup.header, entries, backup.trailer) == (HEAD, ENTRIES, BackupTrailer(1, 1, 2, 5, 5))
-    assert (mark.key, RestoreMarker.decode(mark.value)) == (RESTORE_KEY, RestoreMarker("older", 5, 6, False))
+    marker, *entries = backup.entries()
+    assert (backup.header, entries, backup.trailer) == (HEADER, ENTRIES, BackupTrailer(1, 1, 2, 5, 5))
+    assert (marker.key, RestoreMarker.decode(marker.value)) == (RESTORE_KEY, RestoreMarker("older", 5, 6, False))
 
 
-def test_no_byte_can_change_or_be_lost_or_added_unnoticed(tmp_path: Path) -> None:
-    whole = SAMPLE.read_bytes()
-    file = tmp_path / "damaged"
-    flipped = [whole[:at] + bytes([byte ^ 1 << at % 8]) + whole[at + 1 :] for at, byte in enumerate(whole)]
-    for damaged in (*flipped, *(whole[:end] for end in range(len(whole))), whole + b"\n"):
-        file.write_bytes(damaged)
+def test_any_flipped_missing_or_extra_byte_in_a_backup_is_detected(tmp_path: Path) -> None:
+    original = SAMPLE.read_bytes()
+    file = tmp_path / "corrupt"
+    flipped = [
+        original[:offset] + bytes([byte ^ 1 << offset % 8]) + original[offset + 1 :]
+        for offset, byte in enumerate(original)
+    ]
+    for corrupt in (*flipped, *(original[:end] for end in range(len(original))), original + b"\n"):
+        file.write_bytes(corrupt)
         with pytest.raises(CorruptBackup):
             list(Backup(file).entries())
         file.unlink()
 
 
-def test_messages_are_read_as_they_were_written() -> None:
+def test_pinned_snapshot_messages_are_decoded() -> None:
     assert (
         decode_requests(bytes.fromhex("950708099492009346a1730192019247a17392029448a17301c4016b92039349a173c3c400"))
         == REQUESTS

@@ -20,8 +20,10 @@ from tests.contracts.formats.idempotent_requests import STORES
 RELEASED = json.loads(Path(__file__).with_name("fingerprints.json").read_text())
 
 
-@pytest.mark.parametrize("store", ["file", *(pytest.param(one, marks=pytest.mark.cluster) for one in ("node", "etcd"))])
-def test_records_have_the_names_and_legacy_fingerprints_of_the_release(store, tmp_path):
+@pytest.mark.parametrize(
+    "store", ["file", *(pytest.param(name, marks=pytest.mark.cluster) for name in ("node", "etcd"))]
+)
+def test_idempotency_records_keep_their_released_names_and_legacy_fingerprints(store, tmp_path):
     recorded = STORES[store](tmp_path)
     assert {name: recorded.get(name) for name in RELEASED[store]} == RELEASED[store]
 
@@ -35,8 +37,8 @@ def test_version_1_fingerprints_do_not_change():
         AddAction("2", "0"),
         TouchAction(),
     ]
-    edits = [(b"k", AtomicOperation(action)) for action in actions]
-    edits.append(
+    operations = [(b"k", AtomicOperation(action)) for action in actions]
+    operations.append(
         (
             b"k",
             AtomicOperation(
@@ -45,12 +47,12 @@ def test_version_1_fingerprints_do_not_change():
         )
     )
     found = [
-        fingerprints.atomic_write_fingerprint(edits, (frozenset({9, 1}), 3, "*")),
+        fingerprints.atomic_write_fingerprint(operations, (frozenset({9, 1}), 3, "*")),
         fingerprints.batch_fingerprint([Put("k", b"v", None, ttl=1.5), Get("k", Fence("l", 1)), Delete("k")]),
         fingerprints.prefix_delete_fingerprint(b"p", b"a"),
         fingerprints.http_request_fingerprint(HttpRequest("DELETE", "/v1/kv", None, ("p", "", 0, False), b"")),
     ]
-    assert [one.hex() for one in found] == [
+    assert [fingerprint.hex() for fingerprint in found] == [
         "01474ceb795521ab46d1d1d080ce9496a7",
         "011b7a248498aeaa9fe54e2c93434102fd",
         "0116cc8db6dfd5fd7494244ec258513238",
@@ -58,6 +60,6 @@ def test_version_1_fingerprints_do_not_change():
     ]
 
 
-def test_a_verdict_with_both_fingerprints_is_read_as_it_was_written():
+def test_pinned_transaction_outcome_with_both_fingerprints_is_decoded():
     written = bytes.fromhex("950180c40166920190c40176")
     assert msgpack.decode(written, type=TxnOutcome) == TxnOutcome(1, {}, b"f", TxnApplied([]), b"v")

@@ -20,15 +20,15 @@ TOUCHED = Record(9, 8, False, b"value", lineage=Lineage(value_version=5, root_ve
 PINNED = bytes.fromhex("920992050354ae27d1")
 
 
-async def load_with_column(folder: Path, record: Record, column: bytes) -> ReplicaState | CorruptState:
+async def load_with_column(directory: Path, record: Record, column: bytes) -> ReplicaState | CorruptState:
     """Store the record, put these bytes in its history column, and load it again."""
-    engine = SqliteEngine(folder)
+    engine = SqliteEngine(directory)
     await engine.open()
     await engine.write(StorageBatch(states={b"key": ReplicaState(record.ballot, record)}))
     await engine.close()
-    with closing(sqlite3.connect(folder / DATABASE_NAME)) as database, database:
+    with closing(sqlite3.connect(directory / DATABASE_NAME)) as database, database:
         assert database.execute("UPDATE records SET history = ?", (column,)).rowcount == 1
-    engine = SqliteEngine(folder)
+    engine = SqliteEngine(directory)
     await engine.open()
     try:
         return (await engine.load([b"key"]))[b"key"]
@@ -36,21 +36,21 @@ async def load_with_column(folder: Path, record: Record, column: bytes) -> Repli
         await engine.close()
 
 
-async def test_the_pinned_column_is_read_as_it_was_written(tmp_path: Path) -> None:
+async def test_pinned_history_column_is_decoded(tmp_path: Path) -> None:
     assert await load_with_column(tmp_path, PLAIN, PINNED) == ReplicaState(9, TOUCHED)
 
 
-async def test_the_column_is_ignored_after_an_older_release_has_replaced_the_record(tmp_path: Path) -> None:
+async def test_history_column_is_ignored_after_an_older_release_replaces_the_record(tmp_path: Path) -> None:
     newer = Record(20, 20, False, b"newer")
     assert await load_with_column(tmp_path, newer, PINNED) == ReplicaState(20, newer)
 
 
-async def test_a_flipped_bit_in_the_column_is_reported_as_damage(tmp_path: Path) -> None:
+async def test_flipped_bit_in_the_history_column_is_reported_as_corruption(tmp_path: Path) -> None:
     flipped = PINNED[:3] + bytes([PINNED[3] ^ 1]) + PINNED[4:]
     assert isinstance(await load_with_column(tmp_path, PLAIN, flipped), CorruptState)
 
 
-async def test_a_pinned_request_log_and_request_id_are_read_as_they_were_written(tmp_path: Path) -> None:
+async def test_pinned_request_log_and_request_id_are_decoded(tmp_path: Path) -> None:
     request = RequestId(client=1, number=2, created_ms=3, finished_below=2, checksum=4)
     log = RequestLog((LoggedRequest(request, result=8),), forgotten_ms=1, is_partial=True)
     state = await load_with_column(tmp_path, PLAIN, bytes.fromhex("9309c09391929501020302040801c347499a2b"))

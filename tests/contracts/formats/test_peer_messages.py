@@ -1,4 +1,4 @@
-"""What protocol 5 has added, as it is on the wire: later versions must read it, to be upgraded to node by node."""
+"""Pinned messages of peer protocol 5, and fields added since. Rolling upgrades need later releases to read them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import msgspec
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.link.handshake import HandshakeRejected, Proof, decode_handshake
 from kvstore.cluster.model.changes import READ_BACK
-from kvstore.cluster.protocol import rebalancing_messages as moving
+from kvstore.cluster.protocol import rebalancing_messages as rebalancing
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages import (
     Forward,
@@ -24,26 +24,26 @@ REQUESTS = [
     Heartbeat(1, 2, 3, 4, "folder", 6, protocol=5),
     UnderEpoch(epoch=6, request=ReadRecord(b"k", True)),
     TopologyRequest(Prepare(b"7", 8)),
-    moving.PrimaryHandoffRequest(node_id=1),
-    moving.ListPartition(partition=1, after=(2, b"k"), limit=3),
-    moving.FetchStates(partition=1, keys=[b"k"], bytes_max=2),
-    moving.RaiseWatermarks(partition=1, watermark=2, promise=3),
-    moving.MeasurePartition(partition=1),
-    moving.ProgressRequest(is_streamed=True),
+    rebalancing.PrimaryHandoffRequest(node_id=1),
+    rebalancing.ListPartition(partition=1, after=(2, b"k"), limit=3),
+    rebalancing.FetchStates(partition=1, keys=[b"k"], bytes_max=2),
+    rebalancing.RaiseWatermarks(partition=1, watermark=2, promise=3),
+    rebalancing.MeasurePartition(partition=1),
+    rebalancing.ProgressRequest(is_streamed=True),
 ]
 REPLIES = [
     HeartbeatReply(1, 2, protocol=5),
-    moving.RebalancingAck(),
-    moving.ListPartitionReply(rows=[RowSummary(b"k", 3, 2, 1, False, 0)], complete=True, watermark=1, promise=2),
-    moving.FetchStatesReply(states=b"s", checksum=1),
-    moving.MeasurePartitionReply(keys=1, bytes=2),
-    moving.ProgressReply(
+    rebalancing.RebalancingAck(),
+    rebalancing.ListPartitionReply(rows=[RowSummary(b"k", 3, 2, 1, False, 0)], complete=True, watermark=1, promise=2),
+    rebalancing.FetchStatesReply(states=b"s", checksum=1),
+    rebalancing.MeasurePartitionReply(keys=1, bytes=2),
+    rebalancing.ProgressReply(
         1, True, False, True, unreachable=[2], pending_writes=3, progress={4: 0.5}, keys=5, bytes=6, wait_reason="n1"
     ),
 ]
 
 
-def test_protocol_5_is_read_as_it_was_written() -> None:
+def test_pinned_protocol_5_messages_are_decoded() -> None:
     requests = bytes.fromhex(
         "95070809999200980a01020304a6666f6c646572060592019332069301c4016bc3920292339302c40137089203923401920494350192"
         "02c4016b03920594360191c4016b0292069437010203920792380192089239c3c40174"
@@ -58,12 +58,12 @@ def test_protocol_5_is_read_as_it_was_written() -> None:
     assert decode_handshake(bytes.fromhex("9305a26e6fc40174")) == HandshakeRejected("no", topology=b"t")
 
 
-def test_a_forwarded_change_is_read_with_and_without_its_passes() -> None:
+def test_forward_is_decoded_with_and_without_its_pass_count() -> None:
     for passes, sample in enumerate(["9504c4016b9403c200c00209", "9604c4016b9403c200c0020901"]):
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=Forward) == Forward(b"k", READ_BACK, 2, 9, passes)
 
 
-def test_heartbeats_are_read_with_and_without_the_restore_state() -> None:
+def test_heartbeats_are_decoded_with_and_without_the_restore_state() -> None:
     for sample, message in {
         "980a01020304a1660608": Heartbeat(1, 2, 3, 4, "f", 6, 8),
         "990a01020304a166060809": Heartbeat(1, 2, 3, 4, "f", 6, 8, restore_state=9),
@@ -73,7 +73,7 @@ def test_heartbeats_are_read_with_and_without_the_restore_state() -> None:
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
 
 
-def test_shared_prepares_are_read_with_and_without_summaries() -> None:
+def test_batched_prepares_are_decoded_with_and_without_summaries() -> None:
     for sample, message in {
         "9209919302c4016b08": PrepareMany([Prepare(b"k", 8)]),
         "9309919302c4016b08c3": PrepareMany([Prepare(b"k", 8)], wants_summaries=True),

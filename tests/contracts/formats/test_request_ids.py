@@ -18,7 +18,7 @@ WEAK = Record(9, 9, True, b"v")
 REQUEST = RequestId(1, 2, 3, 2, 4)
 
 
-def test_the_text_of_a_request_id_is_written_and_read_as_before() -> None:
+def test_text_form_of_a_request_id_does_not_change() -> None:
     text = "kv-auto-id-123456789abcdef-1f-1a3185c5000-1c"
     assert request_ids.to_idempotency_key(0x123456789ABCDEF, 31, 1_800_000_000_000, 28) == text
     assert request_ids.parse(text, checksum=7) == RequestId(0x123456789ABCDEF, 31, 1_800_000_000_000, 28, 7)
@@ -44,11 +44,11 @@ def test_the_text_of_a_request_id_is_written_and_read_as_before() -> None:
         ),
     ],
 )
-def test_a_message_is_read_with_and_without_its_new_field(sample: str, message: object) -> None:
+def test_message_is_decoded_with_and_without_its_added_field(sample: str, message: object) -> None:
     assert msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
 
 
-def test_the_logged_result_of_a_getset_is_read_as_it_was_written() -> None:
+def test_pinned_getset_result_in_a_request_log_is_decoded() -> None:
     log = RequestLog((LoggedRequest(REQUEST, bytes.fromhex("9607090300990505c2c4036f6c64a17400c0c0c090")),))
     outcome = logged_outcome(Record(9, 9, False, b"new", requests=log), REQUEST, ("n1",))
     assert outcome == OperationResult(9, 3, 0, Record(5, 5, False, b"old", "t"), ("n1",))

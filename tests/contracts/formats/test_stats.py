@@ -1,4 +1,4 @@
-"""The figures of protocol 7 on the wire: later versions must read them."""
+"""Pinned statistics messages of peer protocol 7. Later releases must read them."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficStats
 from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
 
 TOTAL = TrafficStats("all", "", count=1, per_s=2, errors=3, p50_ms=4, p99_ms=None)
-FIGURES = StatsSample(
+SAMPLE = StatsSample(
     10, TOTAL, [], {"n2": LatencyStats(1, 2, 3)}, None, None, stalled=0.5, cpu=1, disk_free_bytes=9, unfit=["u"]
 )
 
 
-def test_figures_are_read_as_they_were_written() -> None:
+def test_pinned_statistics_messages_are_decoded() -> None:
     requests = bytes.fromhex("950708099192009155c400")
     replies = bytes.fromhex(
         "940791920092558aa877696e646f775f730aa5746f74616c87a96f7065726174696f6ea3616c6ca56c6576656ca0a5636f756e7401a5"
@@ -21,4 +21,4 @@ def test_figures_are_read_as_they_were_written() -> None:
         "3fe0000000000000a363707501af6469736b5f667265655f627974657309a5756e66697491a1750000"
     )
     assert decode_requests(requests) == RequestFrame(7, 8, 9, [(0, StatsRequest())])
-    assert decode_replies(replies) == ReplyFrame(7, [(0, StatsReply(FIGURES))])
+    assert decode_replies(replies) == ReplyFrame(7, [(0, StatsReply(SAMPLE))])

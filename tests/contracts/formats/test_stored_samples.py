@@ -1,6 +1,7 @@
-"""What earlier versions wrote opens whole: a node's folder whose process was killed, and an embedded file.
+"""Data written by earlier releases must stay readable: the data directory of a killed node, and an embedded file.
 
-Each stored format has a sample beside this file, named for the version that wrote it. make.py makes the next one.
+Each storage format has a sample archive next to this file, named after the version that wrote it. Use make_sample.py to
+add one.
 """
 
 from __future__ import annotations
@@ -13,17 +14,18 @@ import pytest
 
 from kvstore.cluster.membership.topology import decode_topology, encode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
-from tests.contracts.formats.make_sample import HERE, Sample, read
+from tests.contracts.formats.make_sample import HERE, Sample, read_sample
 
 
 @pytest.mark.parametrize("archive", sorted(HERE.glob("*.tar.xz")), ids=lambda path: path.name.partition(".")[0])
-def test_a_sample_is_read_as_it_was_written(archive: Path, tmp_path: Path) -> None:
+def test_sample_from_an_earlier_release_is_read_unchanged(archive: Path, tmp_path: Path) -> None:
+    """Nodes compare checksums of the encoded topology, so encoding the topology again must give the same bytes."""
     with tarfile.open(archive) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none, 3.12 wants one
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no data_filter.
         files.extractall(tmp_path)
     (root,) = tmp_path.iterdir()
     expected = msgspec.msgpack.decode((root / "expected.msgpack").read_bytes(), type=Sample)
     assert len(expected.states) > 30 < len(expected.entries)
-    assert read(root) == expected
-    topology = expected.facts[TOPOLOGY]
-    assert encode_topology(decode_topology(topology)) == topology, "nodes of two versions compare its checksum"
+    assert read_sample(root) == expected
+    topology = expected.metadata[TOPOLOGY]
+    assert encode_topology(decode_topology(topology)) == topology, "all releases must encode a topology identically"

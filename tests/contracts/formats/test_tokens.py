@@ -1,4 +1,4 @@
-"""The table of tokens, as the first program that had them wrote it."""
+"""A pinned table of access tokens, written by the first version that supported tokens."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TABLE = bytes.fromhex(
 )
 
 
-def test_the_table_is_read() -> None:
+def test_pinned_token_table_is_decoded() -> None:
     (token,) = decode(TABLE)
     assert (token.name, token.digest, token.created_by) == ("shop", digest_of("kvs_" + "0" * 64), "root")
     assert (list(map(str, token.grants)), token.expires_ms) == (["read:app/", "admin:"], 1_799_000_000_000)

@@ -1,4 +1,7 @@
-"""What protocols 6 and 8 have added, on the wire and in the values of records: later versions must read it."""
+"""Pinned messages and stored values of peer protocols 6 and 8, which cover atomic operations, transactions and watches.
+
+Later releases must read all of them.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,9 @@ from kvstore.storage.record import Record
 OLD = Record(2, 1, False, b"old", "t")
 NEW = Record(3, 3, False, b"new", "t")
 ATTEMPT = intents.TxnAttempt(record_key=b"r", number=1, node_id=2, began_ms=3)
-EDITED = operations.OperationResult(version=1, size=2, expires_at_ms=3, returned_value=OLD, replicas=("n1",))
-UNSUITABLE = operations.InvalidValue(reason="out-of-range", version=1, number="2")
-VERDICT = intents.TxnOutcome(number=1, versions={b"k": 3}, fingerprint=b"f", result=intents.TxnApplied([EDITED]))
+RESULT = operations.OperationResult(version=1, size=2, expires_at_ms=3, returned_value=OLD, replicas=("n1",))
+INVALID_VALUE = operations.InvalidValue(reason="out-of-range", version=1, number="2")
+OUTCOME = intents.TxnOutcome(number=1, versions={b"k": 3}, fingerprint=b"f", result=intents.TxnApplied([RESULT]))
 ACTIONS = (
     operations.GetAction(),
     operations.SetAction(b"v", "t", keeps_ttl=True),
@@ -38,7 +41,7 @@ CHANGES = [
     intents.WriteIntent(ATTEMPT, tuple(map(operations.AtomicOperation, ACTIONS)), waits=True, now_ms=1),
     intents.ResolveIntent(ATTEMPT, committed=3),
     intents.CommitOrAbort(
-        ATTEMPT, intents.TxnOutcome(1, {}, b"", operations.OperationFailed(index=2, reason=UNSUITABLE))
+        ATTEMPT, intents.TxnOutcome(1, {}, b"", operations.OperationFailed(index=2, reason=INVALID_VALUE))
     ),
     intents.AllowExpiry(number=1),
 ]
@@ -49,7 +52,7 @@ REQUESTS = [
     watch.ListExpiringKeys(prefix=b"p", after=b"k", from_ms=1, until_ms=2),
 ]
 REPLIES = [
-    ForwardReply(EDITED),
+    ForwardReply(RESULT),
     TxnRunningReply(True),
     watch.ChangeLogPage(
         boot_id=1,
@@ -61,7 +64,7 @@ REPLIES = [
 ]
 
 
-def test_protocol_6_is_read_as_it_was_written() -> None:
+def test_pinned_protocol_6_messages_are_decoded() -> None:
     requests = bytes.fromhex(
         "950708099892009504c4016b98049105920000c4017692a16c01020304020992019504c4016b960594c4017201020394980491019200"
         "00c0c000000098049502c40176a174c3c2920000c0c000000098049403a131c0a132920000c0c000000098049404c40176a174099200"
@@ -77,30 +80,30 @@ def test_protocol_6_is_read_as_it_was_written() -> None:
     assert decode_replies(replies) == ReplyFrame(7, list(enumerate(REPLIES)))
 
 
-def test_intents_and_decisions_are_read_as_they_were_written() -> None:
+def test_pinned_intent_and_transaction_record_are_decoded() -> None:
     intent = bytes.fromhex("9494c4017201020303970201c2c4036f6c64a17400c0970303c2c4036e6577a17400c0")
-    decision = bytes.fromhex("94940181c4016b03c401669201919607010203970201c2c4036f6c64a17400c091a26e31910405c3")
+    txn_record = bytes.fromhex("94940181c4016b03c401669201919607010203970201c2c4036f6c64a17400c091a26e31910405c3")
     found = intents.intent_of(Record(3, 1, False, intent, "\0intent"))
     assert found == intents.Intent(ATTEMPT, version=3, before=OLD, after=NEW)
-    found = intents.txn_record_of(Record(3, 3, False, decision))
-    assert found == intents.TxnRecord(VERDICT, aborted=(4,), kept_until_ms=5, has_open_intents=True)
+    found = intents.txn_record_of(Record(3, 3, False, txn_record))
+    assert found == intents.TxnRecord(OUTCOME, aborted=(4,), kept_until_ms=5, has_open_intents=True)
 
 
-def test_precedence_and_random_keys_are_known_by_what_they_always_were() -> None:
-    numbers = [intents.TxnAttempt(b"r", number, 0, 0).has_priority for number in (6, 7)]
-    assert (numbers, PRIORITY_LOCK_KEY, GENERATED_KEY_PREFIX) == ([False, True], b"\0precedence", "kv-auto-")
+def test_priority_flag_priority_lock_key_and_generated_key_prefix_do_not_change() -> None:
+    has_priority = [intents.TxnAttempt(b"r", number, 0, 0).has_priority for number in (6, 7)]
+    assert (has_priority, PRIORITY_LOCK_KEY, GENERATED_KEY_PREFIX) == ([False, True], b"\0precedence", "kv-auto-")
 
 
-def test_a_session_is_read_as_it_was_written() -> None:
+def test_pinned_session_token_is_decoded() -> None:
     assert SessionVersions("v1.O2W90zQgAAAAAAAAAAc").reserve(b"k") == 7
 
 
-def test_a_file_remembers_its_changes_and_answers(tmp_path: Path) -> None:
-    class Then(SystemClock):
+def test_pinned_file_still_serves_its_change_log_and_idempotency_records(tmp_path: Path) -> None:
+    class FrozenClock(SystemClock):
         def wall_ms(self) -> int:
             return unix_ms_of(0x03A3627AFD000000)
 
     (file := tmp_path / "db").write_bytes(lzma.decompress(Path(__file__).with_name("watched.db.xz").read_bytes()))
-    with Client(FileStore(file, clock=Then())) as db, db.watch("", after="2-f2ca5b30") as watch:
+    with Client(FileStore(file, clock=FrozenClock())) as db, db.watch("", after="2-f2ca5b30") as watch:
         assert next(iter(watch)).key == "n"
         assert db.incr("n", 5, idempotency_key="once") == 5

@@ -1,4 +1,4 @@
-"""An engine of each kind."""
+"""Fixtures that run each test once with SqliteEngine and once with MemoryEngine."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 from kvstore.storage.engine import StorageEngine
-from tests.support.engine_directories import Folders
+from tests.support.engine_directories import EngineDirectories
 
 
 @pytest.fixture(params=["sqlite", "memory"])
-async def folders(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Folders]:
-    made = Folders(request.param, tmp_path)
-    yield made
-    await made.close()
+async def directories(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[EngineDirectories]:
+    created = EngineDirectories(request.param, tmp_path)
+    yield created
+    await created.close()
 
 
 @pytest.fixture
-async def engine(folders: Folders) -> StorageEngine:
-    return await folders.opened()
+async def engine(directories: EngineDirectories) -> StorageEngine:
+    return await directories.open_engine()

@@ -1,4 +1,8 @@
-"""Processes that the durability tests start, and kill: `python -m tests.integration.storage.child_processes TASK FOLDER`."""
+"""Child processes that the durability tests start and kill.
+
+Run one with `python -m tests.integration.storage.child_processes TASK DIRECTORY`. Each task reports its progress as
+lines on standard output.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +25,16 @@ from kvstore.storage.sqlite.journals import leaf_sums
 KEYS_PER_BATCH = 5
 
 
-def batch_number(number: int) -> StorageBatch:
-    """What the children write: keys of this batch's own, one that every batch overwrites, a kept one and a fact."""
-    states = {b"%d/%d" % (number, place): state_number(number) for place in range(KEYS_PER_BATCH)}
-    kept = {(b"kept", number): Record(number, number, True, b"kept")}
+def numbered_batch(number: int) -> StorageBatch:
+    """Return a batch with its own keys, the shared key "last", a displaced write and a metadata entry."""
+    states = {b"%d/%d" % (number, index): numbered_state(number) for index in range(KEYS_PER_BATCH)}
+    displaced = {(b"kept", number): Record(number, number, True, b"kept")}
     return StorageBatch(
-        {**states, b"last": state_number(number)}, kept, {(b"kept", number - 1)}, {"last": b"%d" % number}
+        {**states, b"last": numbered_state(number)}, displaced, {(b"kept", number - 1)}, {"last": b"%d" % number}
     )
 
 
-def state_number(number: int) -> ReplicaState:
+def numbered_state(number: int) -> ReplicaState:
     return ReplicaState(number, Record(number, number, False, b"%d" % number * 100, "text/plain"))
 
 
@@ -38,14 +42,14 @@ PARTITIONS = 4
 HINTS_PER_BATCH = 20
 
 
-def change(trees: HashTrees, key: bytes, before: int, after: int) -> tuple[int, int]:
-    """The key's accepted ballot changed, NONE for no record; its leaf, and that one's sum."""
+def change_ballot(trees: HashTrees, key: bytes, before: int, after: int) -> tuple[int, int]:
+    """Update the hash trees for a key whose ballot changed (NONE means no record). Return the leaf and its new sum."""
     digests = [digest(key, ballot) if ballot != NONE else 0 for ballot in (before, after)]
     return trees.replace_digest(hash_of(key), *digests)
 
 
-class Trees:
-    """Batches whose leaves are the sums over the rows, and which hold the hints of their number and no others."""
+class TreeBatches:
+    """Generates batches whose leaf sums match the stored rows. Each batch replaces the previous batch's hints."""
 
     def __init__(self) -> None:
         self.trees = HashTrees(PARTITIONS, {})
@@ -53,71 +57,73 @@ class Trees:
 
     def batch(self, number: int) -> StorageBatch:
         batch = StorageBatch()
-        for place in range(KEYS_PER_BATCH):
-            key = b"%d" % (number * 37 % 300 + place)
+        for index in range(KEYS_PER_BATCH):
+            key = b"%d" % (number * 37 % 300 + index)
             before = self._ballots.pop(key, NONE)
             after = NONE if before != NONE and number % 3 == 0 else number
-            leaf, total = change(self.trees, key, before, after)
+            leaf, total = change_ballot(self.trees, key, before, after)
             batch.leaves[leaf] = total
             if after == NONE:
                 batch.drop.add(key)
             else:
                 self._ballots[key] = after
-                batch.states[key] = state_number(after)
+                batch.states[key] = numbered_state(after)
         batch.hints = hints_of(number)
         batch.drop_hints = set(hints_of(number - 1))
         return batch
 
 
 def hints_of(number: int) -> dict[int, Hint]:
-    """Those that batch adds, and the next one drops."""
+    """Return the hints that the batch with this number adds and the next batch drops."""
     record = Record(number + 1, number + 1, True, b"%d" % number)
     first = number * HINTS_PER_BATCH
-    return {first + place: Hint(b"%d" % place, record, (1,), place == 0) for place in range(HINTS_PER_BATCH)}
+    return {first + index: Hint(b"%d" % index, record, (1,), index == 0) for index in range(HINTS_PER_BATCH)}
 
 
-async def write_trees(folder: Path) -> None:
-    """Says each batch's number once its write has returned; folds the leaves' journal often."""
+async def write_trees(directory: Path) -> None:
+    """Write batches with leaf sums and hints, reporting each commit. The journal of leaf sums is flushed often."""
     leaf_sums.FLUSH_AFTER_COMMITS = 3
-    made = Trees()
-    engine = SqliteEngine(folder)
+    batches = TreeBatches()
+    engine = SqliteEngine(directory)
     await engine.open()
     for number in range(1, 1_000_000):
-        await engine.write(made.batch(number))
-        tell(f"acknowledged {number}")
+        await engine.write(batches.batch(number))
+        report(f"acknowledged {number}")
 
 
-async def fill_disk(folder: Path) -> None:
-    """On a small disk of its own: fills it, frees some of it, goes on; says what it saw."""
-    ballast = folder / "ballast"
+async def fill_disk(directory: Path) -> None:
+    """Fill a small file system, free some space, fill the file system again, and exit by SIGKILL."""
+    ballast = directory / "ballast"
     ballast.write_bytes(b"." * 300_000)
-    engine = SqliteEngine(folder / "data")
+    engine = SqliteEngine(directory / "data")
     await engine.open()
     for has_ballast in (True, False):
-        refusals = 0
-        while refusals < 4:  # a first one may make room: what the log holds is copied, and it is cut
-            batch = batch_number(engine.commit_sequence + 1)
+        rejections = 0
+        while rejections < 4:  # A rejected write may free space, because it checkpoints and truncates the log.
+            batch = numbered_batch(engine.commit_sequence + 1)
             batch.leaves = dict.fromkeys(range(3), engine.commit_sequence + 1)
             try:
                 await engine.write(batch)
-                refusals = 0
+                rejections = 0
             except OutOfDiskSpace:
-                refusals += 1
-        tell(f"full {engine.commit_sequence}")
-        assert await engine.load([b"last"]) == {b"last": state_number(engine.commit_sequence)}, "reads go on"
+                rejections += 1
+        report(f"full {engine.commit_sequence}")
+        assert await engine.load([b"last"]) == {b"last": numbered_state(engine.commit_sequence)}, (
+            "reads must still work"
+        )
         free, total = engine.free_bytes()
         assert free < 100_000 < total
         if has_ballast:
             ballast.unlink()
             await engine.write(batch)
-            tell(f"acknowledged {engine.commit_sequence}")
+            report(f"acknowledged {engine.commit_sequence}")
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-async def overwrite(folder: Path) -> None:
-    """On a small disk of its own: writes the same keys over and over, so that only the log can fill it."""
+async def overwrite(directory: Path) -> None:
+    """Overwrite the same keys many times on a small file system, so that only the write-ahead log could fill it."""
     for numbers in ((1, 2), range(3, 100)):
-        engine = SqliteEngine(folder / "data")
+        engine = SqliteEngine(directory / "data")
         await engine.open()
         for number in numbers:
             record = Record(number, number, False, b"%03d" % number * 7_000)
@@ -125,38 +131,41 @@ async def overwrite(folder: Path) -> None:
             try:
                 await engine.write(batch)
             except OutOfDiskSpace:
-                tell("full")
+                report("full")
                 await engine.write(batch)
-            tell(f"acknowledged {number}")
-        await engine.close()  # the database has its size from here on
+            report(f"acknowledged {number}")
+        await engine.close()  # After the first round, the database file no longer grows.
 
 
-LARGE = [b"large/%d" % number for number in range(20)]
+LARGE_KEYS = [b"large/%d" % number for number in range(20)]
 
 
-async def delete_on_full_disk(folder: Path) -> None:
-    """On a small disk of its own, which others fill to the last byte whenever they can: deletes some of what is there,
-    or of what it writes first, in the steps of a strong deletion; says how much is left, and dies."""
-    engine = SqliteEngine(folder / "data")
+async def delete_on_full_disk(directory: Path) -> None:
+    """Delete up to eight large values while another program keeps using all free space, and exit by SIGKILL.
+
+    The first run writes the values. As in a strong delete, the promises are committed first and the tombstones second.
+    The task reports how many values remain.
+    """
+    engine = SqliteEngine(directory / "data")
     await engine.open()
     if not engine.commit_sequence:
-        for key in LARGE:
+        for key in LARGE_KEYS:
             await engine.write(StorageBatch({key: ReplicaState(5, Record(5, 5, False, os.urandom(300_000)))}))
-    fill_up(folder)
-    found = await engine.load(LARGE)
-    held = {key: state for key in LARGE if isinstance(state := found[key], ReplicaState) and has_value(state)}
-    some = dict(list(held.items())[:8])
+    use_all_free_space(directory)
+    found = await engine.load(LARGE_KEYS)
+    live = {key: state for key in LARGE_KEYS if isinstance(state := found[key], ReplicaState) and has_value(state)}
+    to_delete = dict(list(live.items())[:8])
     promised = engine.commit_sequence + 10
-    await engine.write(StorageBatch({key: ReplicaState(promised, state.record) for key, state in some.items()}))
-    fill_up(folder)
+    await engine.write(StorageBatch({key: ReplicaState(promised, state.record) for key, state in to_delete.items()}))
+    use_all_free_space(directory)
     await engine.write(
-        StorageBatch({key: ReplicaState(promised, Record(promised, promised, False, None)) for key in some})
+        StorageBatch({key: ReplicaState(promised, Record(promised, promised, False, None)) for key in to_delete})
     )
-    fill_up(folder)
-    tell(f"left {len(held) - len(some)}")
-    if len(held) > 10:
+    use_all_free_space(directory)
+    report(f"left {len(live) - len(to_delete)}")
+    if len(live) > 10:
         await engine.close()
-        fill_up(folder)
+        use_all_free_space(directory)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -164,114 +173,114 @@ def has_value(state: ReplicaState) -> bool:
     return state.record is not None and state.record.value is not None
 
 
-def fill_up(folder: Path) -> None:
-    """What another program does to the disk."""
-    with (folder / "ballast").open("ab", buffering=0) as ballast:
+def use_all_free_space(directory: Path) -> None:
+    """Fill the disk to the last block, as another program might."""
+    with (directory / "ballast").open("ab", buffering=0) as ballast:
         for step in (1 << 20, 4_096):
             with contextlib.suppress(OSError):
                 while True:
                     ballast.write(bytes(step))
 
 
-async def look(folder: Path) -> None:
-    """Says what a folder that was left behind by fill_disk holds."""
-    engine = SqliteEngine(folder / "data")
+async def verify_after_full_disk(directory: Path) -> None:
+    """Check the data directory that `fill_disk` left behind, and report how many commits it contains."""
+    engine = SqliteEngine(directory / "data")
     await engine.open()
     count = engine.commit_sequence
-    expected = {key: state for number in range(1, count + 1) for key, state in batch_number(number).states.items()}
+    expected = {key: state for number in range(1, count + 1) for key, state in numbered_batch(number).states.items()}
     assert await engine.load(list(expected)) == expected
     assert dict(engine.leaves) == dict.fromkeys(range(3), count)
-    tell(f"found {count}, {engine.log_truncation_reason or 'whole'}")
+    report(f"found {count}, {engine.log_truncation_reason or 'intact'}")
     await engine.close()
 
 
-def tell(line: str) -> None:
-    """One line to the parent, unbuffered."""
+def report(line: str) -> None:
+    """Send one line to the parent process without buffering."""
     os.write(1, f"{line}\n".encode())
 
 
-async def write(folder: Path, batches: int) -> None:
-    """Says each batch's number once its write has returned."""
-    engine = SqliteEngine(folder)
+async def write(directory: Path, batches: int) -> None:
+    """Write numbered batches, and report each one after it is committed."""
+    engine = SqliteEngine(directory)
     await engine.open()
     for number in range(1, batches + 1):
-        await engine.write(batch_number(number))
-        tell(f"acknowledged {number}")
+        await engine.write(numbered_batch(number))
+        report(f"acknowledged {number}")
     await engine.close()
 
 
-async def write_and_hold(folder: Path, batches: int) -> None:
-    """Writes so many batches, says so, and waits to be killed."""
-    engine = SqliteEngine(folder)
+async def write_and_hold(directory: Path, batches: int) -> None:
+    """Write numbered batches, report the total, and wait to be killed."""
+    engine = SqliteEngine(directory)
     await engine.open()
     for number in range(1, batches + 1):
-        await engine.write(batch_number(number))
-    tell(f"written {batches}")
+        await engine.write(numbered_batch(number))
+    report(f"written {batches}")
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 
-async def hold(folder: Path) -> None:
-    """Holds the folder until its standard input ends."""
-    engine = SqliteEngine(folder)
+async def hold(directory: Path) -> None:
+    """Keep the data directory open until standard input is closed."""
+    engine = SqliteEngine(directory)
     try:
         await engine.open()
     except StorageError as error:
-        tell(f"{type(error).__name__}: {error}")
+        report(f"{type(error).__name__}: {error}")
         return
-    tell(f"open {os.getpid()}")
+    report(f"open {os.getpid()}")
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
     await engine.close()
 
 
-async def forget(folder: Path) -> None:
-    """Ends without closing the engine, as a process does that an error brings down."""
-    engine = SqliteEngine(folder)
+async def exit_without_closing(directory: Path) -> None:
+    """Write one batch and exit without closing the engine, as a process does after an unhandled error."""
+    engine = SqliteEngine(directory)
     await engine.open()
-    await engine.write(batch_number(1))
+    await engine.write(numbered_batch(1))
     await engine.load([b"last"])
-    tell("acknowledged 1")
+    report("acknowledged 1")
     raise SystemExit(3)
 
 
-async def fill(folder: Path) -> None:
-    """Writes until the disk refuses, here by a limit on the size of files; then tries everything once more."""
+async def write_until_commit_fails(directory: Path) -> None:
+    """Write until a file size limit makes a commit fail. Then report which calls the engine still accepts."""
     resource.setrlimit(resource.RLIMIT_FSIZE, (400_000, 400_000))
-    engine = SqliteEngine(folder)
+    engine = SqliteEngine(directory)
     await engine.open()
     for number in range(1, 10_000):
         try:
-            await engine.write(batch_number(number))
+            await engine.write(numbered_batch(number))
         except CommitFailed as failure:
-            tell(f"failed {number}: {failure}")
+            report(f"failed {number}: {failure}")
             break
-        tell(f"acknowledged {number}")
+        report(f"acknowledged {number}")
     attempts = {
         "write": engine.write(StorageBatch()),
         "load": engine.load([b"last"]),
         "scan": engine.scan(b"", None, 1, False, 0),
-        "kept_aside": engine.displaced_writes(),
+        "displaced_writes": engine.displaced_writes(),
     }
     for name, attempt in attempts.items():
         try:
             await attempt
-            tell(f"allowed {name}")
+            report(f"allowed {name}")
         except CommitFailed:
-            tell(f"refused {name}")
+            report(f"rejected {name}")
     await engine.close()
 
 
 if __name__ == "__main__":
     task = sys.argv[1]
-    folder = Path(sys.argv[2])
+    directory = Path(sys.argv[2])
     tasks = {
         "hold": hold,
-        "forget": forget,
-        "fill": fill,
+        "exit_without_closing": exit_without_closing,
+        "write_until_commit_fails": write_until_commit_fails,
         "write_trees": write_trees,
         "fill_disk": fill_disk,
         "overwrite": overwrite,
-        "look": look,
+        "verify_after_full_disk": verify_after_full_disk,
         "delete_on_full_disk": delete_on_full_disk,
     }
-    counted_tasks = {"write": write, "write-and-hold": write_and_hold}
-    asyncio.run(counted_tasks[task](folder, int(sys.argv[3])) if task in counted_tasks else tasks[task](folder))
+    counted_tasks = {"write": write, "write_and_hold": write_and_hold}
+    asyncio.run(counted_tasks[task](directory, int(sys.argv[3])) if task in counted_tasks else tasks[task](directory))

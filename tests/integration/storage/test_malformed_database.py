@@ -1,4 +1,4 @@
-"""A database whose pages are malformed: reads and commits say so, and what is condemned is not opened again."""
+"""A database with malformed pages: reads and commits report the corruption, and the database is then replaced."""
 
 from __future__ import annotations
 
@@ -20,32 +20,29 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.record import Record
 from kvstore.storage.sqlite.engine import SqliteEngine
-from tests.integration.storage.test_scrub import (
+from tests.integration.storage.database_files import (
     INDEX_LEAF,
-    KEY,
-    STATES,
     TABLE_LEAF,
-    VICTIM,
-    opened,
+    flip_bit,
+    open_engine,
     overwrite_page,
-    state_of,
-    written,
+    write_database,
 )
-from tests.integration.storage.test_sqlite_engine import flip
+from tests.integration.storage.sample_states import KEY, STATES, VICTIM, state_of
 
 VALUE = b"the value of number %04d" % VICTIM
 
 
 @pytest.fixture
 async def malformed(tmp_path: Path) -> Path:
-    """A folder with a page of rows that nobody can make sense of."""
-    folder = tmp_path / "data"
-    overwrite_page(await written(folder, StorageBatch(STATES)), VALUE, TABLE_LEAF)
-    return folder
+    """Return a data directory in which one page of the records table is unreadable."""
+    directory = tmp_path / "data"
+    overwrite_page(await write_database(directory, StorageBatch(STATES)), VALUE, TABLE_LEAF)
+    return directory
 
 
-async def test_a_listing_of_malformed_pages_says_that_they_are(malformed: Path) -> None:
-    engine = await opened(malformed)
+async def test_listing_fails_on_malformed_pages(malformed: Path) -> None:
+    engine = await open_engine(malformed)
     with pytest.raises(CorruptPages, match="malformed"):
         await engine.rows(0, 1 << 32, None, 1000)
     with pytest.raises(CorruptPages, match="malformed"):
@@ -53,19 +50,23 @@ async def test_a_listing_of_malformed_pages_says_that_they_are(malformed: Path) 
     await engine.close()
 
 
-async def test_what_is_kept_aside_on_malformed_pages(tmp_path: Path) -> None:
-    kept = {(b"kept", 5): Record(5, 5, True, b"the value that is kept aside")}
-    overwrite_page(await written(tmp_path, StorageBatch(displaced=kept)), b"the value that is kept aside", TABLE_LEAF)
-    engine = await opened(tmp_path)
+async def test_reading_displaced_writes_fails_on_malformed_pages(tmp_path: Path) -> None:
+    displaced = {(b"kept", 5): Record(5, 5, True, b"the displaced value")}
+    overwrite_page(
+        await write_database(tmp_path, StorageBatch(displaced=displaced)), b"the displaced value", TABLE_LEAF
+    )
+    engine = await open_engine(tmp_path)
     with pytest.raises(CorruptPages, match="malformed"):
         await engine.displaced_writes()
     await engine.close()
 
 
-@pytest.mark.parametrize(("marker", "kind"), [(VALUE, TABLE_LEAF), (KEY, INDEX_LEAF)])
-async def test_a_commit_that_meets_malformed_pages_is_the_last(tmp_path: Path, marker: bytes, kind: int) -> None:
-    overwrite_page(await written(tmp_path, StorageBatch(STATES)), marker, kind)
-    engine = await opened(tmp_path)
+@pytest.mark.parametrize(("marker", "page_type"), [(VALUE, TABLE_LEAF), (KEY, INDEX_LEAF)])
+async def test_commit_that_hits_malformed_pages_disables_the_engine(
+    tmp_path: Path, marker: bytes, page_type: int
+) -> None:
+    overwrite_page(await write_database(tmp_path, StorageBatch(STATES)), marker, page_type)
+    engine = await open_engine(tmp_path)
     with pytest.raises(CommitHitCorruption, match="malformed"):
         await engine.write(StorageBatch({KEY: state_of(VICTIM)}))
     with pytest.raises(CommitFailed):
@@ -74,88 +75,85 @@ async def test_a_commit_that_meets_malformed_pages_is_the_last(tmp_path: Path, m
     await engine.close()
 
 
-def cut_in_half(database: Path) -> None:
+def truncate_to_half(database: Path) -> None:
     os.truncate(database, database.stat().st_size // 2)
 
 
-def flip_in_head(database: Path) -> None:
-    flip(database, b"SQLite format 3")
+def flip_bit_in_header(database: Path) -> None:
+    flip_bit(database, b"SQLite format 3")
 
 
-def flip_in_schema(database: Path) -> None:
-    flip(database, b"CREATE TABLE records")
+def flip_bit_in_schema(database: Path) -> None:
+    flip_bit(database, b"CREATE TABLE records")
 
 
-def flip_in_folder_row(database: Path) -> None:
+def flip_bit_in_incarnation(database: Path) -> None:
     with closing(sqlite3.connect(f"file:{database}?mode=ro&immutable=1", uri=True)) as connection:
         (incarnation,) = connection.execute("SELECT incarnation FROM folder").fetchone()
-    flip(database, incarnation.encode(), -1)
+    flip_bit(database, incarnation.encode(), -1)
 
 
-@pytest.mark.parametrize("damage", [cut_in_half, flip_in_head, flip_in_schema, flip_in_folder_row])
-async def test_a_database_that_cannot_be_read_is_damaged_not_unusable(
-    tmp_path: Path, damage: Callable[[Path], None]
-) -> None:
-    """So that a node sets it aside, and learns all anew."""
-    damage(await written(tmp_path, StorageBatch(STATES)))
+@pytest.mark.parametrize("corrupt", [truncate_to_half, flip_bit_in_header, flip_bit_in_schema, flip_bit_in_incarnation])
+async def test_unreadable_database_is_reported_as_corrupt(tmp_path: Path, corrupt: Callable[[Path], None]) -> None:
+    """The error must be DataDirectoryCorrupt, because only then does a node replace the database and recover."""
+    corrupt(await write_database(tmp_path, StorageBatch(STATES)))
     with pytest.raises(DataDirectoryCorrupt):
-        await opened(tmp_path)
+        await open_engine(tmp_path)
 
 
-async def test_a_condemned_folder_is_set_aside_as_a_whole(malformed: Path) -> None:
-    engine = await opened(malformed)
+async def test_database_marked_corrupt_cannot_be_opened_until_it_is_set_aside(malformed: Path) -> None:
+    engine = await open_engine(malformed)
     engine.mark_corrupt("for this reason")
-    assert len(await engine.load(list(STATES))) == len(STATES), "until it is closed it can be used"
+    assert len(await engine.load(list(STATES))) == len(STATES), "the engine must stay usable until it is closed"
     await engine.close()
     for _ in range(2):
         with pytest.raises(DataDirectoryCorrupt, match="for this reason"):
-            await opened(malformed)
-    rotten = (malformed / "kvstore.db").read_bytes()
-    aside = SqliteEngine.set_aside(malformed)
-    assert aside.read_bytes() == rotten
+            await open_engine(malformed)
+    corrupt_content = (malformed / "kvstore.db").read_bytes()
+    renamed_database = SqliteEngine.set_aside(malformed)
+    assert renamed_database.read_bytes() == corrupt_content
     assert (malformed / "to-be-set-aside.damaged-1").read_text() == "for this reason"
-    engine = await opened(malformed)
+    engine = await open_engine(malformed)
     await engine.write(StorageBatch({KEY: state_of(VICTIM)}))
     assert (await engine.rows(0, 1 << 32, None, 1000)).complete
     engine.mark_corrupt("for another reason")
     await engine.close()
     assert SqliteEngine.set_aside(malformed).name == "kvstore.db.damaged-2"
-    assert aside.read_bytes() == rotten, "nothing is deleted"
+    assert renamed_database.read_bytes() == corrupt_content, "the first corrupt database must be kept"
     assert (malformed / "to-be-set-aside.damaged-2").read_text() == "for another reason"
 
 
-@pytest.mark.parametrize("renamed", range(4))
-async def test_setting_aside_that_was_cut_short_is_gone_on_with(
-    malformed: Path, monkeypatch: pytest.MonkeyPatch, renamed: int
+@pytest.mark.parametrize("renames_done", range(4))
+async def test_interrupted_set_aside_is_resumed(
+    malformed: Path, monkeypatch: pytest.MonkeyPatch, renames_done: int
 ) -> None:
-    """Else a new database would be made beside the log of the old one, which SQLite would take for its own."""
+    """Otherwise a new database would be created next to the old write-ahead log, and SQLite would apply that log."""
     (malformed / "kvstore.db-wal").write_bytes(b"the log of the old database")
-    (malformed / "log-cut-short").write_text("its log was damaged, too")
+    (malformed / "log-cut-short").write_text("the log was corrupt too")
     rename = Path.rename
-    left = renamed
+    renames_left = renames_done
 
-    def rename_some(path: Path, target: Path) -> Path:
-        nonlocal left
-        left -= 1
-        if left < 0:
+    def interrupted_rename(path: Path, target: Path) -> Path:
+        nonlocal renames_left
+        renames_left -= 1
+        if renames_left < 0:
             raise KeyboardInterrupt
         return rename(path, target)
 
     with monkeypatch.context() as patched:
-        patched.setattr(Path, "rename", rename_some)
+        patched.setattr(Path, "rename", interrupted_rename)
         with pytest.raises(KeyboardInterrupt):
             SqliteEngine.set_aside(malformed)
     with pytest.raises(DataDirectoryCorrupt, match="when it was last used"):
-        await opened(malformed)
+        await open_engine(malformed)
     SqliteEngine.set_aside(malformed)
-    engine = await opened(malformed)
+    engine = await open_engine(malformed)
     assert engine.log_truncation_reason is None
     assert (await engine.rows(0, 1 << 32, None, 1000)).rows == []
     await engine.close()
 
 
-async def test_the_note_is_the_folders_not_the_engines(tmp_path: Path) -> None:
-    """It may be left behind by one that is closed, or never was opened."""
+async def test_mark_corrupt_works_on_an_engine_that_was_never_opened(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path)
     engine.mark_corrupt("for this reason")
     with pytest.raises(StorageError, match="for this reason"):

@@ -1,9 +1,8 @@
-"""Bits that flip in a database file, where nobody asks: what the scrub finds, and that it can be mended."""
+"""The scrub finds silent corruption in a SQLite database file, and `repair_rows` removes the corruption."""
 
 from __future__ import annotations
 
 import random
-import re
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -17,116 +16,58 @@ from kvstore.storage.engine import CorruptRow, CorruptState, RepairFailed, Stora
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
+from tests.integration.storage.database_files import (
+    INDEX_LEAF,
+    PAGE_BYTES,
+    TABLE_LEAF,
+    edit_file,
+    flip_bit_in_pages,
+    integrity_check,
+    offsets_of,
+    open_engine,
+    overwrite_page,
+    write_database,
+)
+from tests.integration.storage.sample_states import KEY, KEY_COUNT, STATES, VICTIM, key_of, state_of
 
-PAGE = 4096
-TABLE_LEAF = 0x0D
-INDEX_LEAF = 0x0A
-"""What the first byte of a page of SQLite says of it."""
-KEYS = 300
-
-
-def key_of(number: int) -> bytes:
-    return b"a key that is long enough to find %04d" % number
-
-
-def state_of(number: int, size: int = 60) -> ReplicaState:
-    value = b"the value of number %04d" % number + b"." * size
-    return ReplicaState(100 + number, Record(100 + number, 50 + number, False, value, f"text/x-{number:04}"))
-
-
-STATES = {key_of(number): state_of(number) for number in range(KEYS)}
-VICTIM = 137
-KEY = key_of(VICTIM)
 ROWS = {key: row for row, key in enumerate(sorted(STATES, key=hash_of), 1)}
-"""Their numbers: the journal writes rows in order of their places."""
+"""The rowid of each key. The state journal writes rows in order of key hash."""
 ROW = ROWS[KEY]
-
-
-async def opened(folder: Path) -> SqliteEngine:
-    engine = SqliteEngine(folder)
-    await engine.open()
-    return engine
-
-
-async def written(folder: Path, *batches: StorageBatch) -> Path:
-    """A closed folder that holds the batches; its database file."""
-    engine = await opened(folder)
-    for batch in batches:
-        await engine.write(batch)
-    await engine.close()
-    return folder / "kvstore.db"
 
 
 @pytest.fixture
 async def database(tmp_path: Path) -> Path:
-    return await written(tmp_path, StorageBatch(STATES))
+    return await write_database(tmp_path, StorageBatch(STATES))
 
 
 @pytest.fixture
-async def engines() -> AsyncIterator[Callable[[Path], SqliteEngine]]:
-    made: list[SqliteEngine] = []
+async def create_engine() -> AsyncIterator[Callable[[Path], SqliteEngine]]:
+    created: list[SqliteEngine] = []
 
-    def make(folder: Path) -> SqliteEngine:
-        made.append(SqliteEngine(folder))
-        return made[-1]
+    def create(directory: Path) -> SqliteEngine:
+        created.append(SqliteEngine(directory))
+        return created[-1]
 
-    yield make
-    for engine in made:
+    yield create
+    for engine in created:
         await engine.close()
 
 
-def spoil(path: Path, edit: Callable[[bytearray], None]) -> None:
-    """Changes the bytes of a file, in place: an engine may have it open."""
-    with path.open("r+b") as file:
-        content = bytearray(file.read())
-        edit(content)
-        file.seek(0)
-        file.write(content)
-
-
-def places_of(content: bytes | bytearray, marker: bytes, kind: int) -> list[int]:
-    """Where pages of this kind have the marker: once, and maybe in room that is free again."""
-    places = [found.start() for found in re.finditer(re.escape(marker), content)]
-    places = [place for place in places if content[place // PAGE * PAGE] == kind]
-    assert places
-    return places
-
-
-def flip(path: Path, marker: bytes, kind: int, at: int = -1) -> None:
-    """Flips one bit of one byte of the marker where pages of this kind have it."""
-
-    def edit(content: bytearray) -> None:
-        for place in places_of(content, marker, kind):
-            content[range(place, place + len(marker))[at]] ^= 1
-
-    spoil(path, edit)
-
-
-def overwrite_page(path: Path, marker: bytes, kind: int) -> None:
-    """Noise over the beginning of the page of this kind that has the marker."""
-
-    def edit(content: bytearray) -> None:
-        (page,) = {place // PAGE * PAGE for place in places_of(content, marker, kind)}
-        content[page : page + 200] = random.Random(1).randbytes(200)
-
-    spoil(path, edit)
-
-
-def change(path: Path, statement: str, *parameters: object, unseen_by: Iterable[str] = ()) -> None:
-    """Changes one row, while some indexes are made to look away, as only damage does."""
+def update_row(path: Path, statement: str, *parameters: object, skip_indexes: Iterable[str] = ()) -> None:
+    """Change exactly one row without updating the indexes in `skip_indexes`, as corruption would."""
     hidden = []
-    for name in unseen_by:
-        with unlocked(path) as database:
-            about = database.execute("SELECT * FROM sqlite_master WHERE name = ?", (name,)).fetchone()
-            hidden.append(about)
+    for name in skip_indexes:
+        with writable_schema(path) as database:
+            schema_entry = database.execute("SELECT * FROM sqlite_master WHERE name = ?", (name,)).fetchone()
+            hidden.append(schema_entry)
             database.execute("DELETE FROM sqlite_master WHERE name = ?", (name,))
-    with unlocked(path) as database:
+    with writable_schema(path) as database:
         assert database.execute(statement, parameters).rowcount == 1
         database.executemany("INSERT INTO sqlite_master VALUES (?, ?, ?, ?, ?)", hidden)
 
 
 @contextmanager
-def unlocked(path: Path) -> Iterator[sqlite3.Connection]:
+def writable_schema(path: Path) -> Iterator[sqlite3.Connection]:
     database = sqlite3.connect(path, isolation_level=None)
     database.execute("PRAGMA writable_schema = 1")
     try:
@@ -135,42 +76,34 @@ def unlocked(path: Path) -> Iterator[sqlite3.Connection]:
         database.close()
 
 
-async def scrubbed(engine: StorageEngine, limit: int = 50) -> list[CorruptRow]:
-    """What a whole sweep finds, after seeing that it looked at every row."""
-    rotten: list[CorruptRow] = []
+async def scrub_all(engine: StorageEngine, limit: int = 50) -> list[CorruptRow]:
+    """Run a full scrub, and return the corrupt rows that it finds."""
+    findings: list[CorruptRow] = []
     last: int | None = 0
     while last is not None:
         page = await engine.scrub(last, limit)
         assert page.checked <= limit or page.last is None
         assert page.last is None or page.last > last
-        rotten += page.corrupt
+        findings += page.corrupt
         last = page.last
-    return rotten
+    return findings
 
 
-def complaint_about(path: Path) -> str:
-    database = sqlite3.connect(path)
-    try:
-        return " ".join(str(row[0]) for row in database.execute("PRAGMA integrity_check"))
-    finally:
-        database.close()
-
-
-async def expect_mended(
-    engine: SqliteEngine, path: Path, rotten: list[CorruptRow], expected: Mapping[bytes, object]
+async def repair_and_verify(
+    engine: SqliteEngine, path: Path, findings: list[CorruptRow], expected: Mapping[bytes, object]
 ) -> None:
-    """After mend, and after a restart, everything loads as expected and nothing is left to find."""
+    """Repair the rows and close the engine, checking that the data is as expected before and after a restart."""
     sequence = engine.commit_sequence
-    await engine.repair_rows([rot.row for rot in rotten])
+    await engine.repair_rows([finding.row for finding in findings])
     assert engine.commit_sequence == sequence + 1
     for _ in range(2):
         assert await engine.load(list(expected)) == expected
-        assert await scrubbed(engine) == []
+        assert await scrub_all(engine) == []
         await engine.close()
-        assert complaint_about(path) == "ok"
-        engine = await opened(path.parent)
+        assert integrity_check(path) == "ok"
+        engine = await open_engine(path.parent)
         assert engine.commit_sequence == sequence + 1
-        # It can be written and found again, by key and by place.
+        # The repaired database must support lookups by key hash and by key, and must accept writes.
         assert (await engine.rows(0, 1 << 32, None, 1000)).complete
     await engine.write(StorageBatch({KEY: state_of(VICTIM)}))
     assert await engine.load([KEY]) == {KEY: state_of(VICTIM)}
@@ -178,17 +111,17 @@ async def expect_mended(
         {key for key, state in expected.items() if state != ReplicaState()} | {KEY}
     )
     await engine.close()
-    assert complaint_about(path) == "ok"
+    assert integrity_check(path) == "ok"
 
 
-GONE = {**STATES, KEY: ReplicaState()}
+STATES_WITHOUT_KEY = {**STATES, KEY: ReplicaState()}
 
 
 @pytest.mark.parametrize("limit", [1, 7, 16, 50, 300, 1000])
-async def test_sound_rows_are_looked_at_once_each_and_nothing_is_found(
-    database: Path, engines: Callable[[Path], SqliteEngine], limit: int
+async def test_scrub_checks_each_intact_row_once_and_finds_nothing(
+    database: Path, create_engine: Callable[[Path], SqliteEngine], limit: int
 ) -> None:
-    engine = engines(database.parent)
+    engine = create_engine(database.parent)
     await engine.open()
     await engine.write(StorageBatch(displaced={(b"kept", 5): Record(5, 5, True, b"v")}, drop={key_of(17)}))
     checked = 0
@@ -200,20 +133,20 @@ async def test_sound_rows_are_looked_at_once_each_and_nothing_is_found(
         if page.last is None:
             break
         last = page.last
-    assert checked == KEYS - 1 + 1
+    assert checked == KEY_COUNT - 1 + 1
 
 
-async def test_an_empty_folder(tmp_path: Path) -> None:
-    engine = await opened(tmp_path)
+async def test_scrub_and_repair_do_nothing_on_an_empty_database(tmp_path: Path) -> None:
+    engine = await open_engine(tmp_path)
     page = await engine.scrub(0, 100)
     assert (page.checked, page.corrupt, page.last) == (0, [], None)
     await engine.repair_rows([1, 2, 3])
-    assert engine.commit_sequence == 0, "there was nothing to mend"
+    assert engine.commit_sequence == 0, "a repair with nothing to do must not commit"
     await engine.close()
 
 
 @pytest.mark.parametrize(
-    ("marker", "kind", "reason"),
+    ("marker", "page_type", "reason"),
     [
         (b"the value of number %04d" % VICTIM, TABLE_LEAF, "its value does not match its checksum"),
         (b"text/x-%04d" % VICTIM, TABLE_LEAF, "is corrupt: its header"),
@@ -221,172 +154,185 @@ async def test_an_empty_folder(tmp_path: Path) -> None:
     ],
     ids=["value", "header", "key"],
 )
-async def test_a_flipped_bit_in_a_row(database: Path, marker: bytes, kind: int, reason: str) -> None:
-    flip(database, marker, kind)
-    engine = await opened(database.parent)
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY)]
-    assert reason in rotten[0].reason
-    await expect_mended(engine, database, rotten, GONE)
+async def test_flipped_bit_in_a_row_is_found_and_repaired(
+    database: Path, marker: bytes, page_type: int, reason: str
+) -> None:
+    flip_bit_in_pages(database, marker, page_type)
+    engine = await open_engine(database.parent)
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(ROW, KEY)]
+    assert reason in findings[0].reason
+    await repair_and_verify(engine, database, findings, STATES_WITHOUT_KEY)
 
 
-async def test_a_number_of_a_row(database: Path) -> None:
-    change(database, "UPDATE records SET promised = -7 WHERE key = ?", KEY)
-    engine = await opened(database.parent)
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY)]
-    await expect_mended(engine, database, rotten, GONE)
+async def test_changed_promise_is_found_and_repaired(database: Path) -> None:
+    update_row(database, "UPDATE records SET promised = -7 WHERE key = ?", KEY)
+    engine = await open_engine(database.parent)
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(ROW, KEY)]
+    await repair_and_verify(engine, database, findings, STATES_WITHOUT_KEY)
 
 
-async def test_a_value_that_a_bit_made_a_text(tmp_path: Path) -> None:
-    """Python would refuse the whole answer for its bytes, with an error that is not of the disk's kind."""
-    database = await written(
+async def test_value_whose_type_changed_to_text_is_found_and_repaired(tmp_path: Path) -> None:
+    """By default, Python's sqlite3 would fail the whole query on invalid UTF-8 instead of reporting corruption."""
+    database = await write_database(
         tmp_path, StorageBatch({**STATES, KEY: ReplicaState(5, Record(5, 5, False, b"\xff\xfe" * 40))})
     )
-    change(database, "UPDATE records SET value = CAST(value AS TEXT) WHERE key = ?", KEY)
-    engine = await opened(tmp_path)
+    update_row(database, "UPDATE records SET value = CAST(value AS TEXT) WHERE key = ?", KEY)
+    engine = await open_engine(tmp_path)
     loaded = await engine.load(list(STATES))
     assert isinstance(loaded[KEY], CorruptState)
     assert {**loaded, KEY: STATES[KEY]} == STATES
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY)]
-    await expect_mended(engine, database, rotten, GONE)
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(ROW, KEY)]
+    await repair_and_verify(engine, database, findings, STATES_WITHOUT_KEY)
 
 
-async def test_a_key_that_rotted_in_the_index_is_found_again_with_its_record(database: Path) -> None:
-    flip(database, KEY, INDEX_LEAF)
-    engine = await opened(database.parent)
-    assert await engine.load([KEY]) == {KEY: ReplicaState()}, "a load can't notice"
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY)]
-    assert "cannot be found by its key because" in rotten[0].reason
-    await expect_mended(engine, database, rotten, dict(STATES))
+async def test_repair_restores_a_record_whose_index_entry_is_corrupt(database: Path) -> None:
+    flip_bit_in_pages(database, KEY, INDEX_LEAF)
+    engine = await open_engine(database.parent)
+    assert await engine.load([KEY]) == {KEY: ReplicaState()}, "a lookup cannot detect a corrupt index entry"
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(ROW, KEY)]
+    assert "cannot be found by its key because" in findings[0].reason
+    await repair_and_verify(engine, database, findings, dict(STATES))
 
 
-@pytest.mark.parametrize("kind", [TABLE_LEAF, INDEX_LEAF])
-async def test_a_key_that_rotted_into_anothers(database: Path, kind: int) -> None:
-    """0137 became 0136, which exists: the index can't be made anew before the row is gone."""
-    flip(database, KEY, kind)
-    engine = await opened(database.parent)
+@pytest.mark.parametrize("page_type", [TABLE_LEAF, INDEX_LEAF])
+async def test_key_corrupted_into_another_existing_key_is_repaired(database: Path, page_type: int) -> None:
+    """Key 0137 becomes 0136, which exists. The unique index cannot be rebuilt until the corrupt row is deleted."""
+    flip_bit_in_pages(database, KEY, page_type)
+    engine = await open_engine(database.parent)
     assert (await engine.load([key_of(136)]))[key_of(136)] == state_of(136)
-    rotten = await scrubbed(engine)
-    assert [rot.key for rot in rotten if rot.row == ROW] == [KEY]
-    await expect_mended(engine, database, rotten, GONE if kind == TABLE_LEAF else dict(STATES))
+    findings = await scrub_all(engine)
+    assert [finding.key for finding in findings if finding.row == ROW] == [KEY]
+    await repair_and_verify(engine, database, findings, STATES_WITHOUT_KEY if page_type == TABLE_LEAF else dict(STATES))
 
 
-async def test_a_row_that_was_lost_and_written_anew_is_out_of_date(database: Path) -> None:
-    flip(database, KEY, INDEX_LEAF)
-    engine = await opened(database.parent)
+async def test_repair_keeps_the_newer_row_if_an_unreachable_key_was_written_again(database: Path) -> None:
+    flip_bit_in_pages(database, KEY, INDEX_LEAF)
+    engine = await open_engine(database.parent)
     newer = ReplicaState(9000, Record(9000, 9000, False, b"newer"))
     await engine.write(StorageBatch({KEY: newer}))
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY)]
-    await expect_mended(engine, database, rotten, {**STATES, KEY: newer})
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(ROW, KEY)]
+    await repair_and_verify(engine, database, findings, {**STATES, KEY: newer})
 
 
-async def test_rows_of_one_key_that_were_lost_one_after_the_other(database: Path) -> None:
+async def test_repair_keeps_the_newest_of_several_unreachable_rows_of_a_key(database: Path) -> None:
     newer = ReplicaState(9000, Record(9000, 9000, False, b"newer"))
-    flip(database, KEY, INDEX_LEAF)
-    await written(database.parent, StorageBatch({KEY: newer}))
-    flip(database, KEY, INDEX_LEAF, at=0)
-    engine = await opened(database.parent)
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY), (KEYS + 1, KEY)]
-    await expect_mended(engine, database, rotten, {**STATES, KEY: newer})
+    flip_bit_in_pages(database, KEY, INDEX_LEAF)
+    await write_database(database.parent, StorageBatch({KEY: newer}))
+    flip_bit_in_pages(database, KEY, INDEX_LEAF, at=0)
+    engine = await open_engine(database.parent)
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(ROW, KEY), (KEY_COUNT + 1, KEY)]
+    await repair_and_verify(engine, database, findings, {**STATES, KEY: newer})
 
 
-async def test_a_key_that_rotted_with_its_row_can_only_be_told_by_a_checksum(database: Path) -> None:
-    flip(database, KEY, TABLE_LEAF)
-    flip(database, b"text/x-%04d" % VICTIM, TABLE_LEAF)
-    engine = await opened(database.parent)
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(ROW, None)]
-    await expect_mended(engine, database, rotten, GONE)
+async def test_row_with_corrupt_key_and_header_is_reported_without_a_key(database: Path) -> None:
+    flip_bit_in_pages(database, KEY, TABLE_LEAF)
+    flip_bit_in_pages(database, b"text/x-%04d" % VICTIM, TABLE_LEAF)
+    engine = await open_engine(database.parent)
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(ROW, None)]
+    await repair_and_verify(engine, database, findings, STATES_WITHOUT_KEY)
 
 
-PLACE_INDEXES = ("records_by_place", "records_to_purge")
+HASH_INDEXES = ("records_by_place", "records_to_purge")
 
 
-@pytest.mark.parametrize("rotten", [("records_by_place",), ("records_to_purge",), ()], ids=["one", "other", "place"])
-async def test_a_row_that_is_not_found_by_its_place(tmp_path: Path, rotten: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(
+    "stale_indexes",
+    [("records_by_place",), ("records_to_purge",), ()],
+    ids=["hash index", "purge index", "stored hash"],
+)
+async def test_row_that_cannot_be_found_by_its_hash_is_repaired(tmp_path: Path, stale_indexes: tuple[str, ...]) -> None:
     states = {**STATES, KEY: ReplicaState(500, Record(500, 500, False, None))}
-    database = await written(tmp_path, StorageBatch(states))
-    if rotten:
-        change(database, "UPDATE records SET place = place + 1 WHERE key = ?", KEY)
-        change(database, "UPDATE records SET place = place - 1 WHERE key = ?", KEY, unseen_by=rotten)
+    database = await write_database(tmp_path, StorageBatch(states))
+    if stale_indexes:
+        update_row(database, "UPDATE records SET place = place + 1 WHERE key = ?", KEY)
+        update_row(database, "UPDATE records SET place = place - 1 WHERE key = ?", KEY, skip_indexes=stale_indexes)
     else:
-        change(database, "UPDATE records SET place = place + 1 WHERE key = ?", KEY, unseen_by=PLACE_INDEXES)
-    assert complaint_about(database) != "ok"
-    engine = await opened(tmp_path)
-    found = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in found] == [(ROW, KEY)]
+        update_row(database, "UPDATE records SET place = place + 1 WHERE key = ?", KEY, skip_indexes=HASH_INDEXES)
+    assert integrity_check(database) != "ok"
+    engine = await open_engine(tmp_path)
+    found = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in found] == [(ROW, KEY)]
     assert "cannot be found by its key hash" in found[0].reason
-    await expect_mended(engine, database, found, dict(states))
+    await repair_and_verify(engine, database, found, dict(states))
 
 
-async def test_many_at_once(database: Path) -> None:
+async def test_several_corrupt_rows_are_repaired_in_one_call(database: Path) -> None:
     for number in (3, 50, 51, 52, 250):
-        flip(database, b"the value of number %04d" % number, TABLE_LEAF, at=0)
-    flip(database, key_of(100), TABLE_LEAF)
-    flip(database, key_of(200), INDEX_LEAF)  # reads 0201 then, which leads to either row
-    engine = await opened(database.parent)
-    rotten = await scrubbed(engine, limit=20)
-    gone = (3, 50, 51, 52, 100, 250)
-    assert [rot.key for rot in rotten] == sorted([key_of(number) for number in (*gone, 200, 201)], key=hash_of)
-    await expect_mended(engine, database, rotten, {**STATES, **{key_of(number): ReplicaState() for number in gone}})
+        flip_bit_in_pages(database, b"the value of number %04d" % number, TABLE_LEAF, at=0)
+    flip_bit_in_pages(database, key_of(100), TABLE_LEAF)
+    flip_bit_in_pages(database, key_of(200), INDEX_LEAF)  # The entry becomes 0201, which then leads to either row.
+    engine = await open_engine(database.parent)
+    findings = await scrub_all(engine, limit=20)
+    deleted = (3, 50, 51, 52, 100, 250)
+    assert [finding.key for finding in findings] == sorted(
+        [key_of(number) for number in (*deleted, 200, 201)], key=hash_of
+    )
+    await repair_and_verify(
+        engine, database, findings, {**STATES, **{key_of(number): ReplicaState() for number in deleted}}
+    )
 
 
-async def test_a_row_that_was_written_anew_meanwhile_stays(database: Path) -> None:
-    flip(database, b"the value of number %04d" % VICTIM, TABLE_LEAF)
-    engine = await opened(database.parent)
-    (rot,) = await scrubbed(engine)
+async def test_repair_keeps_a_row_that_was_overwritten_after_the_scrub(database: Path) -> None:
+    flip_bit_in_pages(database, b"the value of number %04d" % VICTIM, TABLE_LEAF)
+    engine = await open_engine(database.parent)
+    (finding,) = await scrub_all(engine)
     await engine.write(StorageBatch({KEY: state_of(VICTIM)}))
     sequence = engine.commit_sequence
-    await engine.repair_rows([rot.row, 12, 10_000, 0, -1])
+    await engine.repair_rows([finding.row, 12, 10_000, 0, -1])
     assert engine.commit_sequence == sequence
     assert await engine.load(list(STATES)) == STATES
     await engine.close()
 
 
-async def test_what_is_in_the_way_of_mending_changes_nothing_and_ends_nothing(database: Path) -> None:
-    """Another key rotted into one that exists, and is not named: the index can't be made anew."""
-    flip(database, KEY, TABLE_LEAF)
-    flip(database, b"the value of number 0012", TABLE_LEAF)
-    engine = await opened(database.parent)
-    rotten = await scrubbed(engine)
+async def test_failed_repair_changes_nothing_and_leaves_the_engine_usable(database: Path) -> None:
+    """The first repair omits a row whose corrupt key duplicates another key, so the index cannot be rebuilt."""
+    flip_bit_in_pages(database, KEY, TABLE_LEAF)
+    flip_bit_in_pages(database, b"the value of number 0012", TABLE_LEAF)
+    engine = await open_engine(database.parent)
+    findings = await scrub_all(engine)
     sequence = engine.commit_sequence
     with pytest.raises(RepairFailed, match="Nothing was changed"):
         await engine.repair_rows([ROWS[key_of(12)]])
     assert engine.commit_sequence == sequence
-    assert await scrubbed(engine) == rotten
+    assert await scrub_all(engine) == findings
     await engine.write(StorageBatch({b"another": state_of(1)}))
-    await expect_mended(engine, database, rotten, {**GONE, key_of(12): ReplicaState(), b"another": state_of(1)})
+    await repair_and_verify(
+        engine, database, findings, {**STATES_WITHOUT_KEY, key_of(12): ReplicaState(), b"another": state_of(1)}
+    )
 
 
 @pytest.mark.parametrize("size", [10_000, 100_000])
-async def test_a_value_on_pages_of_its_own(tmp_path: Path, size: int) -> None:
+async def test_corrupt_value_on_overflow_pages_is_found_and_repaired(tmp_path: Path, size: int) -> None:
     states = {key_of(number): state_of(number, size) for number in range(20)}
-    database = await written(tmp_path, StorageBatch(states))
+    database = await write_database(tmp_path, StorageBatch(states))
     content = bytearray(database.read_bytes())
     content[content.index(b"the value of number 0007") + 9_000] ^= 1
     database.write_bytes(content)
-    engine = await opened(tmp_path)
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(8, key_of(7))]
+    engine = await open_engine(tmp_path)
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(8, key_of(7))]
     await engine.repair_rows([8])
     assert await engine.load(list(states)) == {**states, key_of(7): ReplicaState()}
     await engine.close()
-    assert complaint_about(database) == "ok"
+    assert integrity_check(database) == "ok"
 
 
-async def test_a_value_that_goes_on_on_anothers_pages_does_not_take_them_along(tmp_path: Path) -> None:
+async def test_repair_does_not_free_overflow_pages_that_belong_to_another_value(tmp_path: Path) -> None:
     def large(letter: bytes, size: int = 30_000) -> ReplicaState:
         return ReplicaState(5, Record(5, 5, False, letter * size))
 
     fillers = {key_of(number): large(b"f", 9_000) for number in range(20)}
-    # Into the gaps, so that its pages don't lie side by side: where they do, SQLite sees through a wrong number.
+    # Write the value into gaps so that its pages are not adjacent. SQLite ignores the page pointer between adjacent
+    # pages.
     gaps = set(list(fillers)[::2])
-    database = await written(
+    database = await write_database(
         tmp_path,
         StorageBatch({**fillers, b"other": large(b"o")}),
         StorageBatch(drop=gaps),
@@ -395,169 +341,181 @@ async def test_a_value_that_goes_on_on_anothers_pages_does_not_take_them_along(t
 
     def edit(content: bytearray) -> None:
         ours, others = (
-            [page for page in range(0, len(content), PAGE) if content[page + 4 : page + PAGE] == letter * (PAGE - 4)]
+            [
+                page
+                for page in range(0, len(content), PAGE_BYTES)
+                if content[page + 4 : page + PAGE_BYTES] == letter * (PAGE_BYTES - 4)
+            ]
             for letter in (b"x", b"o")
         )
-        follows = {page: (int.from_bytes(content[page : page + 4], "big") - 1) * PAGE for page in ours}
-        jump = next(page for page in ours if follows[page] > 0 and follows[page] != page + PAGE)
-        content[jump : jump + 4] = (others[1] // PAGE + 1).to_bytes(4, "big")
+        next_page = {page: (int.from_bytes(content[page : page + 4], "big") - 1) * PAGE_BYTES for page in ours}
+        jump = next(page for page in ours if next_page[page] > 0 and next_page[page] != page + PAGE_BYTES)
+        content[jump : jump + 4] = (others[1] // PAGE_BYTES + 1).to_bytes(4, "big")
 
-    spoil(database, edit)
-    engine = await opened(tmp_path)
-    rotten = await scrubbed(engine)
-    assert [rot.key for rot in rotten] == [b"ours"]
+    edit_file(database, edit)
+    engine = await open_engine(tmp_path)
+    findings = await scrub_all(engine)
+    assert [finding.key for finding in findings] == [b"ours"]
     with pytest.raises(RepairFailed, match="Nothing was changed"):
-        await engine.repair_rows([rotten[0].row])
+        await engine.repair_rows([findings[0].row])
     assert await engine.load([b"other"]) == {b"other": large(b"o")}
     await engine.write(StorageBatch({b"new": large(b"n")}))
     assert await engine.load([b"other", b"new"]) == {b"other": large(b"o"), b"new": large(b"n")}
     await engine.close()
 
 
-async def test_a_page_of_rows_that_cant_be_read(database: Path) -> None:
+async def test_scrub_reports_the_keys_of_an_unreadable_table_page_and_continues(database: Path) -> None:
     overwrite_page(database, b"the value of number %04d" % VICTIM, TABLE_LEAF)
-    flip(database, b"the value of number 0299", TABLE_LEAF)
-    engine = await opened(database.parent)
-    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
-    assert KEY in damaged
-    rotten = await scrubbed(engine)
-    assert {rot.key for rot in rotten} == damaged
-    assert [rot.key for rot in rotten if rot.row > 0] == [key_of(299)], "the sweep went on behind it"
-    unreadable = [rot for rot in rotten if rot.row == -1]
-    assert len(unreadable) == len(rotten) - 1
-    assert all("cannot be read" in rot.reason and "must be replaced" in rot.reason for rot in unreadable)
-    await engine.repair_rows([rot.row for rot in unreadable])
-    assert {rot.key for rot in await scrubbed(engine)} == damaged
+    flip_bit_in_pages(database, b"the value of number 0299", TABLE_LEAF)
+    engine = await open_engine(database.parent)
+    corrupt_keys = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
+    assert KEY in corrupt_keys
+    findings = await scrub_all(engine)
+    assert {finding.key for finding in findings} == corrupt_keys
+    assert [finding.key for finding in findings if finding.row > 0] == [key_of(299)], (
+        "the scrub must continue past the page"
+    )
+    unreadable = [finding for finding in findings if finding.row == -1]
+    assert len(unreadable) == len(findings) - 1
+    assert all("cannot be read" in finding.reason and "must be replaced" in finding.reason for finding in unreadable)
+    await engine.repair_rows([finding.row for finding in unreadable])
+    assert {finding.key for finding in await scrub_all(engine)} == corrupt_keys
     await engine.close()
 
 
-async def test_rows_that_their_page_no_longer_counts(database: Path) -> None:
-    """A page says how many rows it has; what it no longer counts is not met by going through the rows."""
+async def test_scrub_finds_rows_that_are_missing_from_the_row_count_of_their_page(database: Path) -> None:
+    """A page header stores the number of rows, and a table scan skips the rows beyond that number."""
 
     def edit(content: bytearray) -> None:
-        (page, *_) = (place // PAGE * PAGE for place in places_of(content, b"the value of number 0030", TABLE_LEAF))
+        (page, *_) = (
+            offset // PAGE_BYTES * PAGE_BYTES for offset in offsets_of(content, b"the value of number 0030", TABLE_LEAF)
+        )
         content[page + 4] -= 2
 
-    spoil(database, edit)
-    engine = await opened(database.parent)
-    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
-    assert len(damaged) == 2
-    rotten = await scrubbed(engine)
-    assert {rot.key for rot in rotten} == damaged
-    assert all(rot.row == -1 and "is lost" in rot.reason for rot in rotten)
+    edit_file(database, edit)
+    engine = await open_engine(database.parent)
+    corrupt_keys = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
+    assert len(corrupt_keys) == 2
+    findings = await scrub_all(engine)
+    assert {finding.key for finding in findings} == corrupt_keys
+    assert all(finding.row == -1 and "is lost" in finding.reason for finding in findings)
     await engine.close()
 
 
-async def test_rows_out_of_order(database: Path) -> None:
-    """The first row of a page reads as another one that exists."""
+async def test_scrub_finds_rows_that_are_out_of_order(database: Path) -> None:
+    """The pointer to the first row of a page is changed to point to another row of that page."""
 
     def edit(content: bytearray) -> None:
-        (page, *_) = (place // PAGE * PAGE for place in places_of(content, b"the value of number 0030", TABLE_LEAF))
+        (page, *_) = (
+            offset // PAGE_BYTES * PAGE_BYTES for offset in offsets_of(content, b"the value of number 0030", TABLE_LEAF)
+        )
         content[page + 8 : page + 10] = content[page + 14 : page + 16]
 
-    spoil(database, edit)
-    engine = await opened(database.parent)
-    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
-    assert damaged
-    rotten = await scrubbed(engine)
-    assert {rot.key for rot in rotten} >= damaged
+    edit_file(database, edit)
+    engine = await open_engine(database.parent)
+    corrupt_keys = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
+    assert corrupt_keys
+    findings = await scrub_all(engine)
+    assert {finding.key for finding in findings} >= corrupt_keys
     await engine.close()
 
 
-async def test_a_page_of_the_index_that_cant_be_read(database: Path) -> None:
+async def test_unreadable_index_page_is_found_but_cannot_be_repaired(database: Path) -> None:
     overwrite_page(database, KEY, INDEX_LEAF)
-    flip(database, b"the value of number 0299", TABLE_LEAF)
-    engine = await opened(database.parent)
-    rotten = await scrubbed(engine)
-    assert {KEY, key_of(299)} <= {rot.key for rot in rotten}
-    assert len(rotten) < KEYS
+    flip_bit_in_pages(database, b"the value of number 0299", TABLE_LEAF)
+    engine = await open_engine(database.parent)
+    findings = await scrub_all(engine)
+    assert {KEY, key_of(299)} <= {finding.key for finding in findings}
+    assert len(findings) < KEY_COUNT
     with pytest.raises(RepairFailed, match="start with an empty one"):
-        await engine.repair_rows([rot.row for rot in rotten])
+        await engine.repair_rows([finding.row for finding in findings])
     await engine.write(StorageBatch(metadata={"still": b"alive"}))
     await engine.close()
 
 
-async def test_roots_that_cant_be_read_end_the_sweep_with_that_finding(database: Path) -> None:
-    with unlocked(database) as connection:
-        about = connection.execute("SELECT rootpage FROM sqlite_master WHERE tbl_name = 'records'").fetchall()
+async def test_unreadable_root_pages_end_the_scrub_with_one_finding(database: Path) -> None:
+    with writable_schema(database) as connection:
+        schema_entry = connection.execute("SELECT rootpage FROM sqlite_master WHERE tbl_name = 'records'").fetchall()
 
     def edit(content: bytearray) -> None:
-        for (root,) in about:
-            content[(root - 1) * PAGE : (root - 1) * PAGE + 100] = random.Random(1).randbytes(100)
+        for (root,) in schema_entry:
+            content[(root - 1) * PAGE_BYTES : (root - 1) * PAGE_BYTES + 100] = random.Random(1).randbytes(100)
 
-    spoil(database, edit)
-    engine = await opened(database.parent)
-    (rot,) = await scrubbed(engine)
-    assert (rot.row, rot.key) == (-1, None)
-    assert "cannot be read or skipped" in rot.reason
+    edit_file(database, edit)
+    engine = await open_engine(database.parent)
+    (finding,) = await scrub_all(engine)
+    assert (finding.row, finding.key) == (-1, None)
+    assert "cannot be read or skipped" in finding.reason
     await engine.close()
 
 
-async def test_what_is_kept_aside_and_hints_are_looked_at_too(tmp_path: Path) -> None:
-    kept = {(b"kept %d" % number, number): Record(number, number, True, b"v") for number in range(1, 40)}
+async def test_scrub_checks_displaced_writes_and_hints(tmp_path: Path) -> None:
+    displaced = {(b"kept %d" % number, number): Record(number, number, True, b"v") for number in range(1, 40)}
     hints = {number: Hint(b"hint %d" % number, Record(5, 5, True, b"v"), (1,), False) for number in range(1, 40)}
-    database = await written(tmp_path, StorageBatch(STATES, displaced=kept, hints=hints))
-    change(database, "UPDATE kept_aside SET expires_at_ms = 7 WHERE origin = 20")
-    change(database, "UPDATE hints SET targets = x'00' WHERE number = 30")
-    engine = await opened(tmp_path)
-    rotten = await scrubbed(engine)
-    assert [(rot.row, rot.key) for rot in rotten] == [(0, b"kept 20"), (0, b"hint 30")]
-    assert "displaced write" in rotten[0].reason
-    assert "hint" in rotten[1].reason
-    await engine.repair_rows([rot.row for rot in rotten])
-    assert await scrubbed(engine) == rotten
+    database = await write_database(tmp_path, StorageBatch(STATES, displaced=displaced, hints=hints))
+    update_row(database, "UPDATE kept_aside SET expires_at_ms = 7 WHERE origin = 20")
+    update_row(database, "UPDATE hints SET targets = x'00' WHERE number = 30")
+    engine = await open_engine(tmp_path)
+    findings = await scrub_all(engine)
+    assert [(finding.row, finding.key) for finding in findings] == [(0, b"kept 20"), (0, b"hint 30")]
+    assert "displaced write" in findings[0].reason
+    assert "hint" in findings[1].reason
+    await engine.repair_rows([finding.row for finding in findings])
+    assert await scrub_all(engine) == findings
     await engine.close()
 
 
-async def warm(folder: Path) -> SqliteEngine:
-    """An engine that has all pages in its caches, and nothing in its log."""
-    engine = await opened(folder)
+async def open_with_warm_caches(directory: Path) -> SqliteEngine:
+    """Return an engine that has all pages in its caches and an empty write-ahead log."""
+    engine = await open_engine(directory)
     fillers = {b"filler %03d" % number: state_of(number, 4000) for number in range(50)}
     await engine.write(StorageBatch({**STATES, **fillers}))
     await engine.write(StorageBatch(drop=set(fillers)))
     await engine.flush_journal()
-    assert await engine.reclaim(1 << 30) > 0, "pages went back, and with that the log was emptied"
-    assert (folder / "kvstore.db-wal").stat().st_size == 0
+    assert await engine.reclaim(1 << 30) > 0, "reclaiming pages is what empties the log"
+    assert (directory / "kvstore.db-wal").stat().st_size == 0
     assert (await engine.scan(b"", None, 1000, True, 1 << 30)).complete
     assert await engine.load(list(STATES)) == STATES
     for _ in range(2):
-        assert await scrubbed(engine) == []
+        assert await scrub_all(engine) == []
     return engine
 
 
 @pytest.mark.parametrize(
-    ("marker", "kind"),
+    ("marker", "page_type"),
     [(b"the value of number %04d" % VICTIM, TABLE_LEAF), (KEY, TABLE_LEAF), (KEY, INDEX_LEAF)],
     ids=["value", "key", "key in the index"],
 )
-async def test_what_changes_under_a_running_engine_that_nobody_uses(tmp_path: Path, marker: bytes, kind: int) -> None:
-    """SQLite's page caches, the writer's too, hold what was there before, until somebody commits."""
-    engine = await warm(tmp_path)
+async def test_scrub_finds_corruption_that_appears_while_the_engine_is_idle(
+    tmp_path: Path, marker: bytes, page_type: int
+) -> None:
+    """SQLite's page caches, including the writer's, keep the old contents until the next commit."""
+    engine = await open_with_warm_caches(tmp_path)
     database = tmp_path / "kvstore.db"
-    flip(database, marker, kind)
-    rotten = await scrubbed(engine)
-    assert [rot.key for rot in rotten] == [KEY]
-    assert rotten[0].row > 0
-    await expect_mended(engine, database, rotten, STATES if kind == INDEX_LEAF else GONE)
+    flip_bit_in_pages(database, marker, page_type)
+    findings = await scrub_all(engine)
+    assert [finding.key for finding in findings] == [KEY]
+    assert findings[0].row > 0
+    await repair_and_verify(engine, database, findings, STATES if page_type == INDEX_LEAF else STATES_WITHOUT_KEY)
 
 
-async def test_what_waits_for_others_changes_under_a_running_engine(tmp_path: Path) -> None:
-    kept = {(b"a record that is kept aside", 5): Record(5, 5, True, b"the value that is kept aside")}
+async def test_scrub_finds_displaced_writes_and_hints_corrupted_while_the_engine_runs(tmp_path: Path) -> None:
+    displaced = {(b"a displaced key", 5): Record(5, 5, True, b"the displaced value")}
     hints = {7: Hint(b"a hint", Record(5, 5, True, b"the value of the hint"), (1,), False)}
-    database = await written(tmp_path, StorageBatch(displaced=kept, hints=hints))
-    engine = await opened(tmp_path)
-    assert await scrubbed(engine) == []
-    flip(database, b"the value that is kept aside", TABLE_LEAF)
-    assert [rot.key for rot in await scrubbed(engine)] == [b"a record that is kept aside"]
-    flip(database, b"the value of the hint", TABLE_LEAF)
-    assert [rot.key for rot in await scrubbed(engine)] == [b"a record that is kept aside", b"a hint"]
+    database = await write_database(tmp_path, StorageBatch(displaced=displaced, hints=hints))
+    engine = await open_engine(tmp_path)
+    assert await scrub_all(engine) == []
+    flip_bit_in_pages(database, b"the displaced value", TABLE_LEAF)
+    assert [finding.key for finding in await scrub_all(engine)] == [b"a displaced key"]
+    flip_bit_in_pages(database, b"the value of the hint", TABLE_LEAF)
+    assert [finding.key for finding in await scrub_all(engine)] == [b"a displaced key", b"a hint"]
     await engine.close()
 
 
-async def test_an_error_that_is_no_damage_is_not_taken_for_damage(
-    database: Path, engines: Callable[[Path], SqliteEngine], monkeypatch: pytest.MonkeyPatch
+async def test_busy_database_is_not_reported_as_corruption(
+    database: Path, create_engine: Callable[[Path], SqliteEngine], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    engine = engines(database.parent)
+    engine = create_engine(database.parent)
     await engine.open()
 
     async def busy(sql: str, parameters: object) -> list[tuple[object, ...]]:
@@ -571,34 +529,39 @@ async def test_an_error_that_is_no_damage_is_not_taken_for_damage(
         await engine.scrub(0, 10)
 
 
+_INTACT_DATABASE: list[bytes] = []
+"""Caches the bytes of the intact database across the examples of the Hypothesis test below."""
+
+
 @settings(max_examples=50)
 @given(data=st.data())
-async def test_any_bit_of_the_rows_or_their_indexes_is_found_or_does_not_matter(
+async def test_any_flipped_bit_in_rows_or_indexes_is_found_or_harmless(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
-    """After a sweep, what loads as sound is what was written, and what was not found to be damaged is all there."""
-    if not _SOUND:
-        source = await written(tmp_path_factory.mktemp("sound"), StorageBatch(STATES))
+    """A load never returns wrong data, and the scrub reports every key that no longer loads correctly."""
+    if not _INTACT_DATABASE:
+        source = await write_database(tmp_path_factory.mktemp("intact"), StorageBatch(STATES))
         database = sqlite3.connect(source)
-        database.execute("VACUUM")  # the journal's page has been emptied, and still has their bytes
+        database.execute("VACUUM")  # The emptied journal page still contains stale copies of the keys.
         database.close()
-        _SOUND.append(source.read_bytes())
-    content = bytearray(_SOUND[0])
-    pages = [page for page in range(0, len(content), PAGE) if content[page] in (TABLE_LEAF, INDEX_LEAF)]
-    page = data.draw(st.sampled_from([page for page in pages if b"that is long enough" in content[page : page + PAGE]]))
-    byte = data.draw(st.integers(page, page + PAGE - 1))
+        _INTACT_DATABASE.append(source.read_bytes())
+    content = bytearray(_INTACT_DATABASE[0])
+    pages = [page for page in range(0, len(content), PAGE_BYTES) if content[page] in (TABLE_LEAF, INDEX_LEAF)]
+    page = data.draw(
+        st.sampled_from([page for page in pages if b"that is long enough" in content[page : page + PAGE_BYTES]])
+    )
+    byte = data.draw(st.integers(page, page + PAGE_BYTES - 1))
     bit = data.draw(st.integers(0, 7))
     content[byte] ^= 1 << bit
-    folder = tmp_path_factory.mktemp("flipped")
-    (folder / "kvstore.db").write_bytes(content)
-    engine = await opened(folder)
+    directory = tmp_path_factory.mktemp("flipped")
+    (directory / "kvstore.db").write_bytes(content)
+    engine = await open_engine(directory)
     loaded = await engine.load(list(STATES))
     wrong = {key for key, state in loaded.items() if state != STATES[key]}
-    assert all(isinstance(loaded[key], CorruptState) or loaded[key] == ReplicaState() for key in wrong), "bad bytes"
-    rotten = await scrubbed(engine)
-    known = {rot.key for rot in rotten}
-    assert wrong <= known or None in known
+    assert all(isinstance(loaded[key], CorruptState) or loaded[key] == ReplicaState() for key in wrong), (
+        "a load returned corrupt data"
+    )
+    findings = await scrub_all(engine)
+    reported = {finding.key for finding in findings}
+    assert wrong <= reported or None in reported
     await engine.close()
-
-
-_SOUND: list[bytes] = []

@@ -1,4 +1,4 @@
-"""The shared file: what it refuses, what it notices, and what is left of it when processes are killed."""
+"""SharedFile, the SQLite file behind `kvstore.open`: rejected files, transactions, corruption, forks and crashes."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from kvstore.storage.shared_file.filesystem_check import network_file_system_in
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import WriteTransaction
 from kvstore.storage.sqlite.engine import SqliteEngine
+from tests.integration.storage.database_files import run_sql
 from tests.support.repository import ROOT
 from tests.support.shared_files import NOW_MS, putting, value_at
 
@@ -40,59 +41,61 @@ def file(path: Path) -> Iterator[SharedFile]:
     shared.close()
 
 
-# -- what it refuses -----------------------------------------------------------------------------------------------
+# Files that SharedFile rejects.
 
 
-def everything_in(folder: Path) -> dict[str, tuple[bytes, int]]:
-    return {one.name: (one.read_bytes(), one.stat().st_mtime_ns) for one in folder.iterdir()}
+def snapshot_files(directory: Path) -> dict[str, tuple[bytes, int]]:
+    """Return the content and modification time of each file in the directory."""
+    return {file.name: (file.read_bytes(), file.stat().st_mtime_ns) for file in directory.iterdir()}
 
 
-def refused(path: Path) -> str:
-    before = everything_in(path.parent)
-    with pytest.raises(FileUnusable, match="Nothing was changed") as refusal:
+def assert_rejected(path: Path) -> str:
+    """Assert that a write to the file is rejected and changes nothing in its directory. Return the error message."""
+    before = snapshot_files(path.parent)
+    with pytest.raises(FileUnusable, match="Nothing was changed") as rejection:
         SharedFile(path).write(putting(b"a", b"1"))
-    assert everything_in(path.parent) == before
-    return str(refusal.value)
+    assert snapshot_files(path.parent) == before
+    return str(rejection.value)
 
 
-async def test_a_nodes_database_is_refused_untouched(tmp_path: Path) -> None:
+async def test_node_database_is_rejected_unchanged(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path)
     await engine.open()
     await engine.close()
-    assert "node's database" in refused(tmp_path / "kvstore.db")
+    assert "node's database" in assert_rejected(tmp_path / "kvstore.db")
 
 
-def test_another_programs_database_is_refused_untouched_even_with_a_log(path: Path) -> None:
-    stranger = sqlite3.connect(path, isolation_level=None)
-    stranger.execute("PRAGMA journal_mode = wal")
-    stranger.execute("CREATE TABLE theirs (x)")
-    stranger.execute("INSERT INTO theirs VALUES (1)")
-    assert "another program's" in refused(path)
-    stranger.close()
-    assert "another program's" in refused(path)
+def test_another_programs_database_is_rejected_unchanged_even_in_wal_mode(path: Path) -> None:
+    other_program = sqlite3.connect(path, isolation_level=None)
+    other_program.execute("PRAGMA journal_mode = wal")
+    other_program.execute("CREATE TABLE theirs (x)")
+    other_program.execute("INSERT INTO theirs VALUES (1)")
+    assert "another program's" in assert_rejected(path)
+    other_program.close()
+    assert "another program's" in assert_rejected(path)
 
 
 @pytest.mark.parametrize("content", [b"a letter to a friend", b"\0" * 5_000])
-def test_a_file_that_is_no_database_is_refused_untouched(path: Path, content: bytes) -> None:
+def test_file_that_is_not_a_database_is_rejected_unchanged(path: Path, content: bytes) -> None:
     path.write_bytes(content)
-    assert "not a kvstore database" in refused(path)
+    assert "not a kvstore database" in assert_rejected(path)
 
 
-def test_a_newer_schema_is_refused_untouched(file: SharedFile, path: Path) -> None:
+def test_newer_schema_is_rejected_unchanged(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
     file.close()
     newer = sqlite3.connect(path)
     newer.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION + 1}")
     newer.close()
-    assert "newer release" in refused(path)
+    assert "newer release" in assert_rejected(path)
 
 
-def test_a_place_in_no_folder_is_refused(tmp_path: Path) -> None:
+def test_path_in_a_missing_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FileUnusable, match="does not exist"):
         SharedFile(tmp_path / "nowhere" / "app.db").read(lambda _: None)
 
 
-def test_a_network_file_system_is_recognised() -> None:
+def test_network_file_system_is_recognised() -> None:
     mounts = (
         "21 1 8:1 / / rw - ext4 /dev/sda1 rw\n"
         "30 21 0:40 / /mnt/team\\040files rw,relatime shared:1 - nfs4 server:/x rw\n"
@@ -106,37 +109,35 @@ def test_a_network_file_system_is_recognised() -> None:
     assert network_file_system_in("", "/app.db") is None
 
 
-def test_a_file_that_was_removed_or_replaced_is_not_written_into_the_void(file: SharedFile, path: Path) -> None:
+def test_removed_or_replaced_file_is_rejected(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
     path.unlink()
     for _ in range(2):
         with pytest.raises(FileUnusable, match="removed or replaced"):
             file.write(putting(b"a", b"2"))
-    assert not path.exists(), "nor is a new one begun without a word"
+    assert not path.exists(), "a new file must not be created silently"
     other = SharedFile(path)
     other.write(putting(b"b", b"1"))
     with pytest.raises(FileUnusable, match="removed or replaced"):
-        file.read(lambda reading: reading.entry(b"a"))
+        file.read(lambda transaction: transaction.entry(b"a"))
     other.close()
 
 
-def test_a_file_that_another_program_sets_to_a_log_is_not_written_until_it_is_set_back(
-    file: SharedFile, path: Path
-) -> None:
+def test_file_switched_to_wal_mode_rejects_writes_until_it_is_reopened(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
-    meddler = sqlite3.connect(path, isolation_level=None)
-    assert meddler.execute("PRAGMA journal_mode = wal").fetchone() == ("wal",)
+    other_program = sqlite3.connect(path, isolation_level=None)
+    assert other_program.execute("PRAGMA journal_mode = wal").fetchone() == ("wal",)
     with pytest.raises(FileUnusable, match="journal mode wal"):
         file.write(putting(b"a", b"2"))
-    meddler.close()
+    other_program.close()
     file.close()
-    again = SharedFile(path)
-    again.write(putting(b"a", b"3"))
-    assert value_at(again, b"a") == b"3"
-    again.close()
+    reopened = SharedFile(path)
+    reopened.write(putting(b"a", b"3"))
+    assert value_at(reopened, b"a") == b"3"
+    reopened.close()
 
 
-def test_after_close_nothing_is_done(file: SharedFile) -> None:
+def test_closed_file_rejects_reads(file: SharedFile) -> None:
     file.write(putting(b"a", b"1"))
     file.close()
     file.close()
@@ -144,24 +145,24 @@ def test_after_close_nothing_is_done(file: SharedFile) -> None:
         value_at(file, b"a")
 
 
-# -- transactions --------------------------------------------------------------------------------------------------
+# Transactions.
 
 
-def test_versions_grow_though_clocks_go_back_keys_are_deleted_and_the_file_is_opened_anew(path: Path) -> None:
-    given = []
+def test_versions_increase_despite_clock_jumps_deletes_and_reopening(path: Path) -> None:
+    versions = []
     for now_ms in (NOW_MS, NOW_MS - 10_000, 0, NOW_MS + 5, 1 << 62, NOW_MS):
         file = SharedFile(path)
-        given += [file.write(putting(b"a", value, now_ms)) for value in (b"1", None, b"2")]
+        versions += [file.write(putting(b"a", value, now_ms)) for value in (b"1", None, b"2")]
         file.close()
-    assert given == sorted(set(given))
+    assert versions == sorted(set(versions))
 
 
-def test_what_raises_is_undone(file: SharedFile) -> None:
+def test_transaction_is_rolled_back_if_its_function_raises(file: SharedFile) -> None:
     file.write(putting(b"a", b"1"))
 
-    def work(writing: WriteTransaction) -> int:
-        putting(b"a", b"2")(writing)
-        raise LookupError("on second thoughts")
+    def work(transaction: WriteTransaction) -> int:
+        putting(b"a", b"2")(transaction)
+        raise LookupError("the work failed")
 
     with pytest.raises(LookupError):
         file.write(work)
@@ -169,19 +170,19 @@ def test_what_raises_is_undone(file: SharedFile) -> None:
     assert file.write(putting(b"b", b"3"))
 
 
-def test_who_comes_while_another_writes_is_told_busy_and_changes_nothing(file: SharedFile, path: Path) -> None:
+def test_write_fails_as_busy_while_another_connection_writes(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("BEGIN IMMEDIATE")
     with pytest.raises(FileBusy, match="Nothing was read or written"):
         file.write(putting(b"a", b"2"))
-    assert value_at(file, b"a") == b"1", "reading goes on until the other commits"
+    assert value_at(file, b"a") == b"1", "reads must work until the other writer commits"
     other.execute("ROLLBACK")
     file.write(putting(b"a", b"2"))
     other.close()
 
 
-def test_a_commit_that_readers_hold_up_is_undone(file: SharedFile, path: Path) -> None:
+def test_commit_blocked_by_a_reader_is_rolled_back(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
     reader = sqlite3.connect(path, isolation_level=None)
     reader.execute("BEGIN")
@@ -194,23 +195,21 @@ def test_a_commit_that_readers_hold_up_is_undone(file: SharedFile, path: Path) -
     reader.close()
 
 
-def test_a_commit_waits_for_those_who_read_for_a_moment(
-    file: SharedFile, path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_commit_waits_for_a_short_read(file: SharedFile, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schema, "COMMIT_WAIT_S", 60)
     file.write(putting(b"a", b"1"))
     reader = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     reader.execute("BEGIN")
     reader.execute("SELECT count(*) FROM entries").fetchone()
-    ending = threading.Timer(5 * schema.BUSY_MS / 1000, reader.execute, ["ROLLBACK"])
-    ending.start()
+    rollback_timer = threading.Timer(5 * schema.BUSY_MS / 1000, reader.execute, ["ROLLBACK"])
+    rollback_timer.start()
     file.write(putting(b"a", b"2"))
     assert value_at(file, b"a") == b"2"
-    ending.join()
+    rollback_timer.join()
     reader.close()
 
 
-def test_a_full_disk_is_told_and_leaves_nothing(file: SharedFile) -> None:
+def test_full_disk_is_reported_and_nothing_is_written(file: SharedFile) -> None:
     file.write(putting(b"a", b"1"))
     connection = file._connection
     assert connection is not None
@@ -223,50 +222,46 @@ def test_a_full_disk_is_told_and_leaves_nothing(file: SharedFile) -> None:
     file.write(putting(b"a", b"2"))
 
 
-def test_a_key_that_is_deleted_keeps_its_fences_and_others_keep_nothing(file: SharedFile, path: Path) -> None:
+def test_deleted_key_keeps_a_row_only_if_it_has_fencing_tokens(file: SharedFile, path: Path) -> None:
     file.write(putting(b"fenced", None, fences={"lock": 7}))
     file.write(putting(b"plain", b"1"))
     file.write(putting(b"plain", None))
-    assert file.read(lambda reading: reading.entry(b"plain")) is None
-    record = file.read(lambda reading: reading.entry(b"fenced"))
+    assert file.read(lambda transaction: transaction.entry(b"plain")) is None
+    record = file.read(lambda transaction: transaction.entry(b"fenced"))
     assert record is not None
     assert (record.value, record.fences) == (None, {"lock": 7})
-    assert file.read(lambda reading: reading.scan(b"", None, 10, True, 1 << 20)) == ([], True)
+    assert file.read(lambda transaction: transaction.scan(b"", None, 10, True, 1 << 20)) == ([], True)
 
 
-def test_a_scan_goes_by_bytes_and_stops_where_it_is_told_to(file: SharedFile) -> None:
+def test_scan_returns_keys_in_byte_order_within_its_limits(file: SharedFile) -> None:
     for key in (b"b", b"a/2", b"a/1", "ä".encode(), b"a0"):
         file.write(putting(key, b"123"))
-    scan = file.read(lambda reading: reading.scan(b"a/", b"a0", 10, False, 0))
-    assert ([one.key for one in scan[0]], scan[1]) == ([b"a/1", b"a/2"], True)
-    scan = file.read(lambda reading: reading.scan(b"", None, 2, False, 0))
-    assert ([one.key for one in scan[0]], scan[1]) == ([b"a/1", b"a/2"], False)
-    scan = file.read(lambda reading: reading.scan(b"", None, 10, True, 4))
-    assert ([(one.key, one.record.value) for one in scan[0]], scan[1]) == ([(b"a/1", b"123"), (b"a/2", b"123")], False)
-    scan = file.read(lambda reading: reading.scan(b"a0", None, 3, True, 100))
-    assert ([one.key for one in scan[0]], scan[1]) == ([b"a0", b"b", "ä".encode()], True)
+    scan = file.read(lambda transaction: transaction.scan(b"a/", b"a0", 10, False, 0))
+    assert ([entry.key for entry in scan[0]], scan[1]) == ([b"a/1", b"a/2"], True)
+    scan = file.read(lambda transaction: transaction.scan(b"", None, 2, False, 0))
+    assert ([entry.key for entry in scan[0]], scan[1]) == ([b"a/1", b"a/2"], False)
+    scan = file.read(lambda transaction: transaction.scan(b"", None, 10, True, 4))
+    assert ([(entry.key, entry.record.value) for entry in scan[0]], scan[1]) == (
+        [(b"a/1", b"123"), (b"a/2", b"123")],
+        False,
+    )
+    scan = file.read(lambda transaction: transaction.scan(b"a0", None, 3, True, 100))
+    assert ([entry.key for entry in scan[0]], scan[1]) == ([b"a0", b"b", "ä".encode()], True)
 
 
-# -- what has rotted -----------------------------------------------------------------------------------------------
+# Corruption.
 
 
-def meddle(path: Path, sql: str) -> None:
-    meddler = sqlite3.connect(path)
-    meddler.execute(sql)
-    meddler.commit()
-    meddler.close()
-
-
-def test_a_rotten_value_is_an_error_for_who_reads_it_and_may_be_written_over(file: SharedFile, path: Path) -> None:
+def test_corrupt_value_fails_reads_and_can_be_overwritten(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1", fences={"lock": 3}))
     file.write(putting(b"b", b"2"))
-    meddle(path, "UPDATE entries SET value = x'39' WHERE key = x'61'")
+    run_sql(path, "UPDATE entries SET value = x'39' WHERE key = x'61'")
     with pytest.raises(EntryCorrupt, match="b'a' is corrupt: its value does not match"):
         value_at(file, b"a")
     with pytest.raises(EntryCorrupt):
-        file.read(lambda reading: reading.scan(b"", None, 10, True, 1 << 20))
+        file.read(lambda transaction: transaction.scan(b"", None, 10, True, 1 << 20))
     assert value_at(file, b"b") == b"2"
-    header = file.read(lambda reading: reading.header(b"a"))
+    header = file.read(lambda transaction: transaction.header(b"a"))
     assert header is not None
     assert header.fences == {"lock": 3}
     file.write(putting(b"a", b"3", fences=header.fences))
@@ -276,50 +271,50 @@ def test_a_rotten_value_is_an_error_for_who_reads_it_and_may_be_written_over(fil
 @pytest.mark.parametrize(
     "column", ["version = version + 1", "expires_at_ms = 5", "fences = x'80'", "content_type = x'41'", "value = NULL"]
 )
-def test_a_rotten_header_is_never_an_absence(file: SharedFile, path: Path, column: str) -> None:
+def test_corrupt_header_never_looks_like_a_missing_key(file: SharedFile, path: Path, column: str) -> None:
     file.write(putting(b"a", b"1"))
-    meddle(path, f"UPDATE entries SET {column}")
+    run_sql(path, f"UPDATE entries SET {column}")
     with pytest.raises(EntryCorrupt, match="is corrupt"):
         value_at(file, b"a")
     with pytest.raises(EntryCorrupt, match="is corrupt"):
-        file.read(lambda reading: reading.header(b"a"))
+        file.read(lambda transaction: transaction.header(b"a"))
 
 
 @pytest.mark.parametrize("column", ["value = x'39'", "beside = NULL", "key = x'62'", "value = 5"])
-def test_a_rotten_register_is_never_a_free_lock(file: SharedFile, path: Path, column: str) -> None:
-    file.write(lambda writing: writing.put_register(b"a", RegisterRow(b"1", b"2")))
-    assert file.read(lambda reading: reading.register(b"a")) == RegisterRow(b"1", b"2")
-    meddle(path, f"UPDATE registers SET {column}")
+def test_corrupt_register_never_looks_like_a_free_lock(file: SharedFile, path: Path, column: str) -> None:
+    file.write(lambda transaction: transaction.put_register(b"a", RegisterRow(b"1", b"2")))
+    assert file.read(lambda transaction: transaction.register(b"a")) == RegisterRow(b"1", b"2")
+    run_sql(path, f"UPDATE registers SET {column}")
     with pytest.raises(EntryCorrupt, match="is corrupt"):
-        file.read(lambda reading: reading.registers(b"a", b"c", 10))
+        file.read(lambda transaction: transaction.registers(b"a", b"c", 10))
 
 
-def test_without_the_highest_version_none_is_given(file: SharedFile, path: Path) -> None:
+def test_corrupt_version_counter_rejects_writes(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
-    meddle(path, "UPDATE file SET last_version = last_version - 1")
+    run_sql(path, "UPDATE file SET last_version = last_version - 1")
     with pytest.raises(EntryCorrupt, match="version counter"):
         file.write(putting(b"a", b"2"))
     assert value_at(file, b"a") == b"1"
 
 
-def test_a_page_that_sqlite_cant_read_is_told(file: SharedFile, path: Path) -> None:
+def test_unreadable_page_is_reported_as_corruption(file: SharedFile, path: Path) -> None:
     for number in range(200):
         file.write(putting(b"%03d" % number, b"." * 300))
     file.close()
     content = bytearray(path.read_bytes())
     content[8 * 4096 : 12 * 4096] = b"\xff" * (4 * 4096)
     path.write_bytes(content)
-    damaged = SharedFile(path)
+    corrupt = SharedFile(path)
     with pytest.raises(EntryCorrupt, match=r"Corrupt file|is corrupt"):
-        damaged.read(lambda reading: reading.scan(b"", None, 1_000, True, 1 << 30))
-    damaged.close()
+        corrupt.read(lambda transaction: transaction.scan(b"", None, 1_000, True, 1 << 30))
+    corrupt.close()
 
 
-# -- forks ---------------------------------------------------------------------------------------------------------
+# Forked processes.
 
 
-def in_child(work: Callable[[], None]) -> int:
-    """Forks; the child's exit code."""
+def run_in_fork(work: Callable[[], None]) -> int:
+    """Run the function in a forked process, and return that process's exit code."""
     child = os.fork()
     if child == 0:
         code = 1
@@ -331,7 +326,7 @@ def in_child(work: Callable[[], None]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def test_a_child_opens_the_file_anew_and_both_go_on(file: SharedFile) -> None:
+def test_forked_child_opens_its_own_connection(file: SharedFile) -> None:
     file.write(putting(b"a", b"1"))
     inherited = file._connection
 
@@ -340,41 +335,41 @@ def test_a_child_opens_the_file_anew_and_both_go_on(file: SharedFile) -> None:
         file.write(putting(b"b", b"2"))
         assert file._connection is not inherited
 
-    assert in_child(work) == 0
+    assert run_in_fork(work) == 0
     assert value_at(file, b"b") == b"2"
     assert file._connection is inherited
 
 
-def test_a_fork_waits_for_the_transaction_of_another_thread(file: SharedFile, path: Path) -> None:
-    """Else the child's SQLite would believe that it holds the parent's lock, and both would write at once."""
+def test_fork_waits_for_the_transaction_of_another_thread(file: SharedFile, path: Path) -> None:
+    """Otherwise SQLite in the child would assume that it holds the parent's lock, and both could write at once."""
     file.write(putting(b"a", b"0"))
-    is_within = threading.Event()
+    in_transaction = threading.Event()
     may_end = threading.Event()
 
-    def slow(writing: WriteTransaction) -> int:
-        is_within.set()
+    def slow(transaction: WriteTransaction) -> int:
+        in_transaction.set()
         assert may_end.wait(30)
-        return putting(b"a", b"1")(writing)
+        return putting(b"a", b"1")(transaction)
 
     writer = threading.Thread(target=file.write, args=(slow,))
     writer.start()
-    assert is_within.wait(30)
-    ender = threading.Timer(0.3, may_end.set)
-    ender.start()
+    assert in_transaction.wait(30)
+    end_timer = threading.Timer(0.3, may_end.set)
+    end_timer.start()
     try:
 
         def work() -> None:
-            assert value_at(file, b"a") == b"1", "the parent's transaction had ended"
+            assert value_at(file, b"a") == b"1", "the fork must wait for the parent's transaction"
             file.write(putting(b"a", b"2"))
 
-        assert in_child(work) == 0
+        assert run_in_fork(work) == 0
     finally:
         writer.join()
-        ender.join()
+        end_timer.join()
     assert value_at(file, b"a") == b"2"
 
 
-# -- kill -9, and what is synced when ------------------------------------------------------------------------------
+# Durability: killed processes, disk errors and the order of syncs.
 
 Writer = subprocess.Popen[str]
 WRITER = """
@@ -407,7 +402,7 @@ while True:
 
 @pytest.fixture
 def start_writer(path: Path) -> Iterator[Callable[..., Writer]]:
-    """Starts processes that write until they are killed; kills them by their own handles at the end."""
+    """Provide a function that starts a process that writes forever. All such processes are killed when the test ends."""
     started: list[Writer] = []
 
     def start(name: str, *under: str) -> Writer:
@@ -429,7 +424,7 @@ def next_line(writer: Writer) -> str:
 
 
 def acknowledged_until_killed(writer: Writer) -> int:
-    """The number of the last write that it had acknowledged."""
+    """Kill the writer after at least three writes, and return the number of its last acknowledged write."""
     last = [next_line(writer) for _ in range(3)][-1]
     writer.kill()
     assert writer.stdout is not None
@@ -438,20 +433,18 @@ def acknowledged_until_killed(writer: Writer) -> int:
     return max(int(line.split()[1]) for line in lines if re.fullmatch(r"acknowledged \d+", line.strip()))
 
 
-def test_what_killed_processes_had_acknowledged_is_there_and_whole(
-    path: Path, start_writer: Callable[..., Writer]
-) -> None:
-    said: dict[str, int] = {}
-    for turn in range(4):
-        writers = {f"{name}{turn}": start_writer(f"{name}{turn}") for name in "abc"}
-        said |= {name: acknowledged_until_killed(writer) for name, writer in writers.items()}
+def test_acknowledged_writes_survive_sigkill_and_are_atomic(path: Path, start_writer: Callable[..., Writer]) -> None:
+    last_acknowledged: dict[str, int] = {}
+    for round_number in range(4):
+        writers = {f"{name}{round_number}": start_writer(f"{name}{round_number}") for name in "abc"}
+        last_acknowledged |= {name: acknowledged_until_killed(writer) for name, writer in writers.items()}
     file = SharedFile(path)
-    for name, last in said.items():
+    for name, last in last_acknowledged.items():
         x, y = (value_at(file, f"{name}/{part}".encode()) for part in ("x", "y"))
         assert x is not None
-        assert x == y, "a transaction is there as a whole"
+        assert x == y, "a transaction must be atomic"
         found = int(x[: len(x) // 2_000])
-        assert found in (last, last + 1), "the one under way may be there"
+        assert found in (last, last + 1), "only the commit in progress may be unacknowledged"
         assert all(value_at(file, f"{name}/{number}".encode()) == b"." for number in range(1, found + 1))
     file.close()
     checker = sqlite3.connect(path)
@@ -459,7 +452,7 @@ def test_what_killed_processes_had_acknowledged_is_there_and_whole(
     checker.close()
 
 
-def test_a_disk_that_fails_leaves_every_acknowledged_write(path: Path) -> None:
+def test_disk_error_loses_no_acknowledged_write(path: Path) -> None:
     limited = "import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (60_000, 60_000))"
     command = [sys.executable, "-c", limited + WRITER, str(path), "a"]
     failed = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False, timeout=60)
@@ -473,12 +466,12 @@ def test_a_disk_that_fails_leaves_every_acknowledged_write(path: Path) -> None:
     assert found == value_at(file, b"a/y")
     assert int(found[: len(found) // 2_000]) in (last, last + 1)
     assert all(value_at(file, b"a/%d" % number) == b"." for number in range(1, last + 1))
-    file.write(putting(b"a/x", b"it goes on"))
+    file.write(putting(b"a/x", b"still writable"))
     file.close()
 
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
-def test_what_is_acknowledged_was_synced_journal_and_file_and_the_journals_end(
+def test_journal_and_database_are_synced_before_a_write_is_acknowledged(
     path: Path, tmp_path: Path, start_writer: Callable[..., Writer]
 ) -> None:
     trace = tmp_path / "trace"
@@ -505,31 +498,33 @@ def test_what_is_acknowledged_was_synced_journal_and_file_and_the_journals_end(
     assert seen >= 5
 
 
-def test_a_file_that_another_process_is_just_making_is_no_strangers(tmp_path: Path) -> None:
-    """Its first pages are on their way to the disk: some are there, and the first is not yet."""
-    made = tmp_path / "made.db"
+def test_file_that_another_process_is_still_creating_is_not_rejected(tmp_path: Path) -> None:
+    """The other process has written some pages, but not yet the first page, which identifies the file."""
+    template = tmp_path / "made.db"
     path = tmp_path / "app.db"
-    first = SharedFile(made)
+    first = SharedFile(template)
     first.write(lambda file: file.next_version(1))
     first.close()
-    whole = made.read_bytes()
-    path.write_bytes(bytes(4096) + whole[4096:])
+    complete = template.read_bytes()
+    path.write_bytes(bytes(4096) + complete[4096:])
     Path(f"{path}-journal").write_bytes(b"being written")
 
     def finish() -> None:
-        path.write_bytes(whole)
+        path.write_bytes(complete)
         Path(f"{path}-journal").write_bytes(bytes(512))
 
-    making = threading.Timer(0.2, finish)
-    making.start()
+    finish_timer = threading.Timer(0.2, finish)
+    finish_timer.start()
     second = SharedFile(path)
     assert second.read(lambda file: True)
     second.close()
-    making.join()
+    finish_timer.join()
 
 
-def test_a_stranger_without_a_journal_is_refused_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it was looked at again"))
-    (tmp_path / "app.db").write_bytes(b"this is no database of anybody's" * 200)
+def test_foreign_file_without_a_journal_is_rejected_immediately(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("the file must be rejected without a retry"))
+    (tmp_path / "app.db").write_bytes(b"this text file is not a database" * 200)
     with pytest.raises(FileUnusable):
         SharedFile(tmp_path / "app.db").read(lambda file: True)

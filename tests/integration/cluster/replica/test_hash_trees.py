@@ -15,7 +15,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import HASH_BITS, hash_of
 from kvstore.storage.record import Record, ReplicaState
-from tests.integration.storage.child_processes import change
+from tests.integration.storage.child_processes import change_ballot
 from tests.support.in_process_cluster import Cluster, form_cluster
 from tests.support.memory_engine import MemoryEngine
 
@@ -35,7 +35,7 @@ def test_sums_depend_on_the_records_and_not_on_their_history(history: list[tuple
     held = dict[bytes, int]()
     on_disk = dict[int, int]()
     for key, ballot in history:
-        leaf, total = change(trees, key, held.get(key, NONE), ballot)
+        leaf, total = change_ballot(trees, key, held.get(key, NONE), ballot)
         first, end = trees.leaf_bounds(leaf)
         assert first <= hash_of(key) < end
         assert leaf // LEAVES == trees.partition_of(key)
@@ -43,7 +43,7 @@ def test_sums_depend_on_the_records_and_not_on_their_history(history: list[tuple
         on_disk[leaf] = total
     directly = HashTrees(PARTITIONS, {})
     for key in sorted(held):
-        change(directly, key, NONE, held[key])
+        change_ballot(directly, key, NONE, held[key])
     assert all_sums(trees) == all_sums(directly) == all_sums(HashTrees(PARTITIONS, on_disk))
 
 
@@ -52,7 +52,7 @@ def test_different_keys_or_ballots_give_different_sums() -> None:
     for held in ({b"a": 1}, {b"a": 2}, {b"b": 1}, {b"a": 1, b"b": 1}, {b"a": 1, b"b": 2}, {}):
         trees = HashTrees(1, {})
         for key, ballot in held.items():
-            change(trees, key, NONE, ballot)
+            change_ballot(trees, key, NONE, ballot)
         seen.add(trees.root(0))
     assert len(seen) == 6
 
@@ -65,8 +65,8 @@ def test_swapping_the_ballots_of_two_keys_in_a_leaf_changes_the_sum() -> None:
     one = HashTrees(1, {})
     other = HashTrees(1, {})
     for tree, ballots in ((one, (3, 4)), (other, (4, 3))):
-        change(tree, first, NONE, ballots[0])
-        change(tree, second, NONE, ballots[1])
+        change_ballot(tree, first, NONE, ballots[0])
+        change_ballot(tree, second, NONE, ballots[1])
     assert one.root(0) != other.root(0)
 
 
@@ -88,7 +88,7 @@ def test_correcting_a_leaf_sum_corrects_the_partition_root() -> None:
     correct = HashTrees(PARTITIONS, {})
     for number in range(1, 200):
         for tree in (trees, correct):
-            change(tree, b"%d" % number, NONE, number)
+            change_ballot(tree, b"%d" % number, NONE, number)
     leaf = trees.leaf_of(b"7")
     trees.set_sum(leaf, 12345)
     assert all_sums(trees) != all_sums(correct)
@@ -113,7 +113,7 @@ async def test_rebuild_reads_all_rows_and_replaces_the_old_sums(monkeypatch: pyt
     correct = HashTrees(PARTITIONS, {})
     wrong = HashTrees(PARTITIONS, {3: 7})
     for key, state in states.items():
-        change(correct, key, NONE, state.ballot)
+        change_ballot(correct, key, NONE, state.ballot)
     monkeypatch.setattr(hash_trees, "ROWS_PER_PAGE", 7)
     rebuilt = await wrong.rebuild(engine)
     assert all_sums(wrong) == all_sums(correct) == all_sums(HashTrees(PARTITIONS, rebuilt))
@@ -126,7 +126,7 @@ def assert_sums_match_rows(cluster: Cluster) -> None:
         directory = node.engine.directory
         rows = HashTrees(cluster.topology.partitions, {})
         for key, state in directory.states.items():
-            change(rows, key, NONE, state.ballot)
+            change_ballot(rows, key, NONE, state.ballot)
         disk = HashTrees(cluster.topology.partitions, directory.leaves)
         for partition in range(cluster.topology.partitions):
             assert node.trees.leaf_sums(partition) == rows.leaf_sums(partition) == disk.leaf_sums(partition)

@@ -1,0 +1,72 @@
+"""SqliteEngine returns the space of deleted rows and of a long write-ahead log to the file system."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+from kvstore.storage.engine import StorageBatch
+from kvstore.storage.sqlite import schema
+from tests.integration.storage.database_files import open_engine, run_sql
+from tests.support.engine_directories import accepted
+
+HASH_SPACE = 1 << 32
+
+
+@pytest.mark.parametrize("stopped_after", range(1, 4))
+async def test_auto_vacuum_is_enabled_even_if_database_creation_was_interrupted(
+    tmp_path: Path, stopped_after: int
+) -> None:
+    database = tmp_path / "kvstore.db"
+    connection = sqlite3.connect(database, isolation_level=None)
+    for statement in ("PRAGMA auto_vacuum = 2", "PRAGMA journal_mode = wal", "PRAGMA synchronous = 2")[:stopped_after]:
+        connection.execute(statement).fetchall()
+    connection.close()
+    await (await open_engine(tmp_path)).close()
+    assert run_sql(database, "PRAGMA auto_vacuum") == [(2,)]
+
+
+async def test_space_of_deleted_rows_is_returned_to_the_file_system_in_steps(tmp_path: Path) -> None:
+    engine = await open_engine(tmp_path)
+    keys = [b"%d" % number for number in range(4_000)]
+    await engine.write(StorageBatch({key: accepted(5, os.urandom(1_000)) for key in keys}))
+    await engine.write(StorageBatch({b"stays %d" % number: accepted(5, b"." * 100) for number in range(200)}))
+    await engine.write(StorageBatch(drop=set(keys)))
+    await engine.flush_journal()
+    sequence = engine.commit_sequence
+
+    def bytes_on_disk() -> int:
+        return sum(file.stat().st_size for file in tmp_path.iterdir() if file.suffix in (".db", ".db-wal"))
+
+    assert await engine.reclaim(0) == 0
+    size_before = bytes_on_disk()
+    assert size_before > 4_000_000
+    reclaimed = await engine.reclaim(1_000_000)
+    assert 900_000 <= reclaimed <= 1_100_000, "a step must stay near its limit, because it blocks writes"
+    while step := await engine.reclaim(1_000_000):
+        reclaimed += step
+    assert reclaimed > 4_000_000
+    assert bytes_on_disk() < 300_000
+    assert (tmp_path / "kvstore.db-wal").stat().st_size == 0
+    assert engine.commit_sequence == sequence
+    page = await engine.rows(0, HASH_SPACE, None, 1_000)
+    assert len(page.rows) == 200
+    await engine.write(StorageBatch({b"more": accepted(5)}))
+    await engine.close()
+    assert run_sql(tmp_path / "kvstore.db", "PRAGMA integrity_check") == [("ok",)]
+
+
+async def test_reclaim_truncates_a_long_write_ahead_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schema, "WAL_CHECKPOINT_PAGES", 100)
+    engine = await open_engine(tmp_path)
+    log = tmp_path / "kvstore.db-wal"
+    await engine.write(StorageBatch({b"k": accepted(5)}))
+    assert await engine.reclaim(1 << 20) == 0
+    assert log.stat().st_size > 0, "a short log must not be truncated"
+    await engine.write(StorageBatch({b"large": accepted(5, os.urandom(1_000_000))}))
+    assert await engine.reclaim(1 << 20) == 0
+    assert log.stat().st_size == 0
+    await engine.close()
