@@ -298,8 +298,7 @@ def test_corrupt_version_counter_rejects_writes(file: SharedFile, path: Path) ->
 
 
 def test_unreadable_page_is_reported_as_corruption(file: SharedFile, path: Path) -> None:
-    for number in range(200):
-        file.write(putting(b"%03d" % number, b"." * 300))
+    file.write(lambda transaction: [putting(b"%03d" % number, b"." * 300)(transaction) for number in range(200)])
     file.close()
     content = bytearray(path.read_bytes())
     content[8 * 4096 : 12 * 4096] = b"\xff" * (4 * 4096)
