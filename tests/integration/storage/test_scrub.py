@@ -329,8 +329,7 @@ async def test_repair_does_not_free_overflow_pages_that_belong_to_another_value(
         return ReplicaState(5, Record(5, 5, False, letter * size))
 
     fillers = {key_of(number): large(b"f", 9_000) for number in range(20)}
-    # Write the value into gaps so that its pages are not adjacent. SQLite ignores the page pointer between adjacent
-    # pages.
+    # The value is written into gaps, because SQLite ignores a wrong page pointer between adjacent overflow pages.
     gaps = set(list(fillers)[::2])
     database = await write_database(
         tmp_path,

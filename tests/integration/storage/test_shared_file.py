@@ -340,7 +340,7 @@ def test_forked_child_opens_its_own_connection(file: SharedFile) -> None:
 
 
 def test_fork_waits_for_the_transaction_of_another_thread(file: SharedFile, path: Path) -> None:
-    """Otherwise SQLite in the child would assume that it holds the parent's lock, and both could write at once."""
+    """Otherwise the child's SQLite would assume that it holds the parent's lock, and both could write at once."""
     file.write(putting(b"a", b"0"))
     in_transaction = threading.Event()
     may_end = threading.Event()
@@ -401,7 +401,7 @@ while True:
 
 @pytest.fixture
 def start_writer(path: Path) -> Iterator[Callable[..., Writer]]:
-    """Provide a function that starts a process that writes forever. All such processes are killed when the test ends."""
+    """Provide a function that starts a process that writes forever. All writers are killed when the test ends."""
     started: list[Writer] = []
 
     def start(name: str, *under: str) -> Writer:
