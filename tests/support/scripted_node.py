@@ -1,11 +1,12 @@
-"""A node that does what a test tells it to: answers, keeps silent, hangs up before or after it has read the request."""
+"""A fake node for client tests. It follows a script of actions: respond, stay silent, or close the connection."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,7 +18,7 @@ from kvstore.api.paths import LIVE
 
 @dataclass(frozen=True)
 class Respond:
-    """An answer. A dictionary is sent as JSON."""
+    """Send a response. A body that is a dictionary is sent as JSON."""
 
     status: int = 200
     body: bytes | dict[str, Any] = b""
@@ -25,19 +26,19 @@ class Respond:
 
 
 class DisconnectUnread:
-    """Ends the connection when the request's head has come, and reads nothing of its body."""
+    """Close the connection after the request headers, without reading the body."""
 
 
 class Disconnect:
-    """Reads the whole request and ends the connection."""
+    """Read the whole request, and close the connection without a response."""
 
 
 class StaySilent:
-    """Reads the whole request and never answers."""
+    """Read the whole request, and never respond."""
 
 
 def case_id(value: object) -> str:
-    """What a test with this deed, or this kind of error, is called."""
+    """Return the pytest id for a parameter that is an action or an error class."""
     if isinstance(value, Respond):
         code = f"-{value.body['code']}" if isinstance(value.body, dict) and "code" in value.body else ""
         return f"{value.status}{code}"
@@ -51,10 +52,10 @@ GRANTED = Respond(201, {"name": "l", "owner": "me", "token": "secret", "fence": 
 
 
 def problem(
-    status: int, code: str, outcome: str = "not-applied", headers: Mapping[str, str] | None = None, **more: Any
+    status: int, code: str, outcome: str = "not-applied", headers: Mapping[str, str] | None = None, **fields: Any
 ) -> Respond:
-    """A problem document."""
-    body = {"code": code, "detail": f"{code} it is", "outcome": outcome, "status": status, **more}
+    """Return the action that responds with problem details."""
+    body = {"code": code, "detail": f"Scripted error: {code}", "outcome": outcome, "status": status, **fields}
     return Respond(status, body, headers or {})
 
 
@@ -64,7 +65,7 @@ UNKNOWN = problem(504, "outcome-unknown", "unknown", needed=2, got=1, version="9
 
 @dataclass
 class ReceivedRequest:
-    """A request as it came."""
+    """A request that a scripted node has received."""
 
     method: str
     path: str
@@ -74,32 +75,35 @@ class ReceivedRequest:
     received_at: float
 
     def json(self) -> Any:
-        """The body as JSON."""
+        """Return the body, parsed as JSON."""
         return json.loads(self.body)
 
 
 class ScriptedNode:
-    """Does one deed after another, the last of them for ever."""
+    """Performs the next action for each request, repeats the last action forever, and records the requests.
 
-    def __init__(self, *deeds: Action | Callable[[ReceivedRequest], Action]) -> None:
-        self._actions = list(deeds)
+    An action may also be a function that receives the request and returns the action to perform.
+    """
+
+    def __init__(self, *actions: Action | Callable[[ReceivedRequest], Action]) -> None:
+        self._actions = list(actions)
         self.requests: list[ReceivedRequest] = []
         self.url = ""
 
     async def handle(self, request: BaseRequest) -> web.StreamResponse:
-        """One request. That it is there it always says: it is no paused node, but one that does odd things."""
+        """Handle one request. A liveness probe always succeeds and is not recorded, so the node never looks paused."""
         if request.path == LIVE:
             return web.Response()
         now = asyncio.get_running_loop().time()
-        deed = self._actions.pop(0) if len(self._actions) > 1 else self._actions[0]
-        body = b"" if isinstance(deed, DisconnectUnread) else await request.read()
-        heard = ReceivedRequest(
+        action = self._actions.pop(0) if len(self._actions) > 1 else self._actions[0]
+        body = b"" if isinstance(action, DisconnectUnread) else await request.read()
+        received = ReceivedRequest(
             request.method, request.rel_url.raw_path, dict(request.rel_url.query), request.headers, body, now
         )
-        self.requests.append(heard)
-        if callable(deed):
-            deed = deed(heard)
-        match deed:
+        self.requests.append(received)
+        if callable(action):
+            action = action(received)
+        match action:
             case Respond(status, bytes() as content, headers):
                 return web.Response(status=status, body=content, headers=headers)
             case Respond(status, content, headers):
@@ -112,18 +116,26 @@ class ScriptedNode:
 
 
 @asynccontextmanager
-async def serve_nodes(*given: ScriptedNode) -> AsyncIterator[list[str]]:
-    """Serves them; their addresses."""
+async def serve_nodes(*nodes: ScriptedNode) -> AsyncIterator[list[str]]:
+    """Serve each node on its own loopback port, and yield their URLs."""
     runners: list[web.ServerRunner] = []
     try:
-        for node in given:
+        for node in nodes:
             runner = web.ServerRunner(web.Server(node.handle, handler_cancellation=True), shutdown_timeout=0.1)
             await runner.setup()
             runners.append(runner)
             await web.TCPSite(runner, "127.0.0.1", 0).start()
             host, port = runner.addresses[0][:2]
             node.url = f"http://{host}:{port}"
-        yield [node.url for node in given]
+        yield [node.url for node in nodes]
     finally:
         for runner in runners:
             await runner.cleanup()
+
+
+@contextmanager
+def reserve_unreachable_url() -> Iterator[str]:
+    """Yield a URL that refuses connections. Its port is bound but not listening, so no other program can take it."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}"

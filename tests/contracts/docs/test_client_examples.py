@@ -28,8 +28,8 @@ BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL
 PORTS = ("7001", "7002", "7003")
 
 
-def blocks(path: Path) -> list[tuple[str, int, str]]:
-    """Each block's heading, first line and code."""
+def python_blocks(path: Path) -> list[tuple[str, int, str]]:
+    """Return the section heading, the line offset and the code of each Python block in a page."""
     page = path.read_text("utf-8")
     heading = ""
     found = []
@@ -42,20 +42,20 @@ def blocks(path: Path) -> list[tuple[str, int, str]]:
 
 
 @pytest.mark.cluster
-def test_the_code_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_python_examples_in_the_guides_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    names: dict[str, Any] = {"__name__": "page"}
+    namespace: dict[str, Any] = {"__name__": "page"}
     with ClusterHarness(tmp_path / "nodes") as cluster:
         urls = dict(zip(PORTS, cluster.endpoints, strict=True))
         for path in PAGES:
-            for _, line, code in blocks(path):
-                here = re.sub(r"http://127\.0\.0\.1:(\d+)", lambda address: urls[address[1]], code)
-                exec(compile("\n" * line + here, str(path), "exec"), names)
-            names["client"].close()
+            for _, line, code in python_blocks(path):
+                local_code = re.sub(r"http://127\.0\.0\.1:(\d+)", lambda address: urls[address[1]], code)
+                exec(compile("\n" * line + local_code, str(path), "exec"), namespace)
+            namespace["client"].close()
 
 
-def test_every_topic_has_code() -> None:
-    topics = {heading for path in PAGES for heading, _, _ in blocks(path)}
+def test_every_expected_section_has_a_python_example() -> None:
+    topics = {heading for path in PAGES for heading, _, _ in python_blocks(path)}
     assert topics == {
         "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
         "Use a local file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
@@ -64,20 +64,20 @@ def test_every_topic_has_code() -> None:
     }  # fmt: skip
 
 
-def test_every_method_and_every_error_is_on_the_page() -> None:
+def test_guides_mention_every_client_method_and_error() -> None:
     page = "".join(path.read_text("utf-8") for path in PAGES)
     methods = {name for name, _ in inspect.getmembers(kvstore.Client, inspect.isfunction) if not name.startswith("_")}
-    errors = {name for name in kvstore.__all__ if inspect.isclass(getattr(kvstore, name)) and _is_leaf(name)}
+    errors = {name for name in kvstore.__all__ if inspect.isclass(getattr(kvstore, name)) and _is_leaf_error(name)}
     assert [name for name in methods if f".{name}(" not in page] == []
     assert [name for name in errors if name not in page] == []
 
 
-def test_times_are_those_of_the_code() -> None:
+def test_documented_defaults_match_the_code() -> None:
     assert f"timeout={store.TIMEOUT_S}" in PAGE.read_text("utf-8")
     assert f"waits up to {store.WAIT_S_MAX / 60:g} minutes" in LOCKS_PAGE.read_text("utf-8")
     assert inspect.signature(lease_holder.AsyncLeaseHolder).parameters["permits"].default == 1
 
 
-def _is_leaf(name: str) -> bool:
-    kind = getattr(kvstore, name)
-    return issubclass(kind, kvstore.KvstoreError) and not kind.__subclasses__()
+def _is_leaf_error(name: str) -> bool:
+    error_class = getattr(kvstore, name)
+    return issubclass(error_class, kvstore.KvstoreError) and not error_class.__subclasses__()

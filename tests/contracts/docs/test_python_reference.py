@@ -11,7 +11,7 @@ import kvstore
 from tests.support.repository import ROOT
 
 
-def test_the_page_matches_the_docstrings():
+def test_reference_page_matches_the_docstrings():
     generator = runpy.run_path(str(ROOT / "docs" / "generate_python_reference.py"))
 
     assert generator["PAGE"].read_text("utf-8") == generator["render_page"](), "regenerate it with `make reference`"

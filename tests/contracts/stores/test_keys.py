@@ -1,4 +1,4 @@
-"""What every store promises to the client: the same values, the same refusals, the same limits."""
+"""Keys, listings, batches, locks and votes have the same results, errors and limits on every store."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from kvstore.client.async_client import AsyncClient
 
 @pytest.fixture
 async def db(client: AsyncClient) -> AsyncClient:
-    """Of an empty store."""
+    """Return an asynchronous client of an empty store."""
     await client.delete_prefix("", all=True)
     return client
 
 
-async def test_conditions(db: AsyncClient) -> None:
+async def test_conditional_write_succeeds_only_if_its_condition_holds(db: AsyncClient) -> None:
     first = await db.put("a", "1", create=True)
     with pytest.raises(kvstore.Exists) as exists:
         await db.put("a", "2", create=True)
@@ -40,19 +40,19 @@ async def test_conditions(db: AsyncClient) -> None:
         await db.compare_and_set("a", "4", "6")
 
 
-async def test_updates_lose_nothing(db: AsyncClient) -> None:
-    def one_more(found: kvstore.Value | None) -> str:
+async def test_concurrent_updates_lose_no_increment(db: AsyncClient) -> None:
+    def increment(found: kvstore.Value | None) -> str:
         return str(int(found.text) + 1 if found is not None else 1)
 
-    await asyncio.gather(*(db.update("n", one_more) for _ in range(20)))
+    await asyncio.gather(*(db.update("n", increment) for _ in range(20)))
     value = await db.get("n")
     assert value is not None
     assert value.text == "20"
     assert await db.update("n", lambda found: None) is None
-    assert await db.get("n", newer_than=value) is None, "it was left as it is"
+    assert await db.get("n", newer_than=value) is None, "an update that returns None must not write"
 
 
-BAD = {
+INVALID_PUTS = {
     "": ({}, kvstore.BadRequest),
     "k" * 1_025: ({}, kvstore.BadRequest),
     "a\0b": ({}, kvstore.BadRequest),
@@ -74,29 +74,29 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize("key", BAD, ids=[f"bad-{number}" for number in range(len(BAD))])
-async def test_what_means_nothing_is_refused(db: AsyncClient, key: str) -> None:
-    more, kind = BAD[key]
-    with pytest.raises(kind) as refusal:
-        await db.put(key, "x", **more)  # type: ignore[arg-type]
-    assert refusal.value.outcome == "not-applied"
+@pytest.mark.parametrize("key", INVALID_PUTS, ids=[f"invalid-{number}" for number in range(len(INVALID_PUTS))])
+async def test_invalid_put_is_rejected_and_not_applied(db: AsyncClient, key: str) -> None:
+    options, error_class = INVALID_PUTS[key]
+    with pytest.raises(error_class) as caught:
+        await db.put(key, "x", **options)  # type: ignore[arg-type]
+    assert caught.value.outcome == "not-applied"
     assert [entry async for entry in db.list()] == []
 
 
-async def test_large_values_are_refused(db: AsyncClient) -> None:
+async def test_value_above_the_size_limit_is_rejected(db: AsyncClient) -> None:
     await db.put("a", b"." * VALUE_BYTES_MAX)
-    with pytest.raises(kvstore.TooLarge) as refusal:
+    with pytest.raises(kvstore.TooLarge) as caught:
         await db.put("a", b"." * (VALUE_BYTES_MAX + 1))
-    assert refusal.value.limit == VALUE_BYTES_MAX
+    assert caught.value.limit == VALUE_BYTES_MAX
     found = await db.get("a")
     assert found is not None
     assert len(found.value) == VALUE_BYTES_MAX
 
 
-async def test_listings_walk_through_all_keys_in_byte_order(db: AsyncClient) -> None:
+async def test_list_returns_all_keys_in_byte_order(db: AsyncClient) -> None:
     keys = [f"k/{number:04}" for number in range(1_203)] + ["k0", "ä", "K"]
-    for begin in range(0, len(keys), 1_000):
-        await db.batch([Put(key, key) for key in keys[begin : begin + 1_000]])
+    for start in range(0, len(keys), 1_000):
+        await db.batch([Put(key, key) for key in keys[start : start + 1_000]])
     assert [entry.key async for entry in db.list()] == sorted(keys, key=str.encode)
     assert [entry.key async for entry in db.list("k/", after="k/1200")] == ["k/1201", "k/1202"]
     found = [entry async for entry in db.list("k/", values=True, limit=150)]
@@ -106,7 +106,7 @@ async def test_listings_walk_through_all_keys_in_byte_order(db: AsyncClient) -> 
         [entry async for entry in db.list("k\0")]
 
 
-async def test_a_batch_has_a_result_for_each_operation(db: AsyncClient) -> None:
+async def test_batch_has_one_result_for_each_operation(db: AsyncClient) -> None:
     old = await db.put("a", "1")
     results = await db.batch(
         [
@@ -143,14 +143,14 @@ async def test_a_batch_has_a_result_for_each_operation(db: AsyncClient) -> None:
     assert await db.batch([]) == []
 
 
-@pytest.mark.parametrize("terms", [{"ttl": 0.1}, {"ttl": 3_601}, {"permits": 0}])
-async def test_a_lock_is_not_taken_on_terms_that_nobody_could_keep(db: AsyncClient, terms: dict[str, float]) -> None:
+@pytest.mark.parametrize("options", [{"ttl": 0.1}, {"ttl": 3_601}, {"permits": 0}])
+async def test_lock_with_an_invalid_ttl_or_permit_count_is_rejected(db: AsyncClient, options: dict[str, float]) -> None:
     with pytest.raises(kvstore.BadRequest):
-        await db.lock("l", **terms).acquire()  # type: ignore[arg-type]
+        await db.lock("l", **options).acquire()  # type: ignore[arg-type]
     assert await db.lock_info("l") is None
 
 
-async def test_a_lock_is_held_by_one_and_its_fence_grows(db: AsyncClient) -> None:
+async def test_lock_is_exclusive_and_its_fencing_token_increases(db: AsyncClient) -> None:
     async with db.lock("l", owner="me", ttl=10) as lock:
         with pytest.raises(kvstore.LockHeld) as held:
             await db.lock("l", wait=0).acquire()
@@ -165,12 +165,12 @@ async def test_a_lock_is_held_by_one_and_its_fence_grows(db: AsyncClient) -> Non
     async with db.lock("l") as lock:
         assert lock.fence > first
     store = await db._open_store()
-    for late in (store.renew, store.release):
+    for operation in (store.renew, store.release):
         with pytest.raises(kvstore.LockLost):
-            await late("l", "x" * 32, timeout_s=None)
+            await operation("l", "x" * 32, timeout_s=None)
 
 
-async def test_a_vote_is_decided_once(db: AsyncClient, key: str) -> None:
+async def test_vote_is_decided_once(db: AsyncClient, key: str) -> None:
     assert await db.vote_result(key) is None
     first = await db.vote(key, "one", {"n": [1]})
     assert (first.winner, first.value, first.is_new) == ("one", {"n": [1]}, True)

@@ -1,4 +1,4 @@
-"""Fences, the line, permits and leases: every store gives the same."""
+"""Fencing tokens, the queue of waiters, permits and leases behave the same on every store."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore import AsyncClient, Client
 from tests.support.client_helpers import wait_for_waiters
 
 
-def test_a_fenced_read_keeps_the_version_and_its_fence_outlives_the_value(db: Client, key: str) -> None:
+def test_fenced_read_keeps_the_version_and_its_fence_survives_a_delete(db: Client, key: str) -> None:
     with db.lock(key) as lock:
         earlier = lock.fenced
         written = db.put(key, "1", fence=lock)
@@ -22,17 +22,17 @@ def test_a_fenced_read_keeps_the_version_and_its_fence_outlives_the_value(db: Cl
     assert [*map(type, late)] == [kvstore.Fenced] * 2
 
 
-async def test_who_waits_gets_it_in_order_and_who_gives_up_is_passed_over(client: AsyncClient, key: str) -> None:
+async def test_waiters_are_granted_in_order_and_cancelled_waiters_are_skipped(client: AsyncClient, key: str) -> None:
     granted = []
     waiting = []
 
-    async def take_turn(number: int) -> None:
+    async def acquire_and_record(number: int) -> None:
         async with client.lock(key):
             granted.append(number)
 
     async with asyncio.TaskGroup() as tasks, client.lock(key):
         for number in range(4):
-            waiting.append(tasks.create_task(take_turn(number)))
+            waiting.append(tasks.create_task(acquire_and_record(number)))
             await wait_for_waiters(client, key, number + 1)
         with pytest.raises(kvstore.LockHeld):
             await client.lock(key, wait=0.05).acquire()
@@ -41,7 +41,7 @@ async def test_who_waits_gets_it_in_order_and_who_gives_up_is_passed_over(client
     assert granted == [0, 2, 3]
 
 
-def test_permits(db: Client, key: str) -> None:
+def test_semaphore_admits_as_many_holders_as_it_has_permits(db: Client, key: str) -> None:
     with db.lock(key, permits=2, owner="a"):
         with pytest.raises(kvstore.LockHeld, match="2 permits"):
             db.lock(key, permits=3, wait=0).acquire()
@@ -51,9 +51,11 @@ def test_permits(db: Client, key: str) -> None:
                 db.lock(key, permits=2, wait=0).acquire()
 
 
-async def test_a_dead_leader_is_followed_when_its_lease_is_over(client: AsyncClient, key: str, brief: float) -> None:
+async def test_next_candidate_is_elected_when_the_lease_of_a_dead_leader_expires(
+    client: AsyncClient, key: str, short_ttl: float
+) -> None:
     store = await client._open_store()
-    dead = await store.acquire(key, owner="dead", ttl_s=max(1, brief), wait_s=0, permits=1, timeout_s=None)
+    dead = await store.acquire(key, owner="dead", ttl_s=max(1, short_ttl), wait_s=0, permits=1, timeout_s=None)
     async with client.election(key, candidate="next") as election:
         assert await election.leader() == kvstore.Leader(key, "next", election.term)
         assert election.term > dead.fence

@@ -10,7 +10,7 @@ from tests.support.repository import ROOT
 README = ROOT / "README.md"
 
 
-def test_the_first_example(db: Client, address: str) -> None:
+def test_first_readme_example_runs(db: Client, address: str) -> None:
     example = re.findall(r"```python\n(.*?)```", README.read_text("utf-8"), re.DOTALL)[0]
     example, replaced = re.subn(r"connect\(.*?\)", "connect(address, timeout=30)", example)
     assert replaced == 1

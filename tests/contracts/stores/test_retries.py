@@ -1,8 +1,6 @@
-"""All stores agree on which calls are the same call for an idempotency key."""
+"""All stores agree on which calls count as the same request when an idempotency key is reused."""
 
 from __future__ import annotations
-
-import secrets
 
 import pytest
 
@@ -10,37 +8,34 @@ import kvstore
 from kvstore import Fence, Get, Incr, Put
 
 
-def test_the_consistency_level_is_not_part_of_a_call(db, key):
-    once = secrets.token_hex()
-    first = db.put(key, "v", consistency="weak", idempotency_key=once)
-    assert db.put(key, "v", consistency="strong", idempotency_key=once).version == first.version
+def test_retry_at_another_consistency_level_is_replayed(db, key, idempotency_key):
+    first = db.put(key, "v", consistency="weak", idempotency_key=idempotency_key)
+    assert db.put(key, "v", consistency="strong", idempotency_key=idempotency_key).version == first.version
 
 
-def test_a_single_write_equals_the_transaction_of_that_write(db, key):
-    once = secrets.token_hex()
-    assert db.incr(key, idempotency_key=once) == 1
-    assert db.txn([Incr(key)], idempotency_key=once) == [1]
-    written = db.put(key, "v", idempotency_key=f"{once} put")
-    assert db.txn([Put(key, "v")], idempotency_key=f"{once} put")[0].version == written.version
+def test_single_write_is_replayed_when_retried_as_a_transaction(db, key, idempotency_key):
+    assert db.incr(key, idempotency_key=idempotency_key) == 1
+    assert db.txn([Incr(key)], idempotency_key=idempotency_key) == [1]
+    written = db.put(key, "v", idempotency_key=f"{idempotency_key} put")
+    assert db.txn([Put(key, "v")], idempotency_key=f"{idempotency_key} put")[0].version == written.version
 
 
 @pytest.mark.parametrize("levels", [("weak", "strong"), ("strong", "weak")])
-def test_a_batch_keeps_its_first_results_when_another_level_would_refuse_other_operations(db, key, levels):
-    once = secrets.token_hex()
+def test_batch_retried_at_another_consistency_level_returns_its_first_results(db, key, idempotency_key, levels):
     operations = [Put(f"{key}a", "v", create=True), Put(f"{key}b", "v")]
-    first, again = (db.batch(operations, consistency=level, idempotency_key=once) for level in levels)
-    assert [type(one) for one in again] == [type(one) for one in first]
+    first, replayed = (db.batch(operations, consistency=level, idempotency_key=idempotency_key) for level in levels)
+    assert [type(result) for result in replayed] == [type(result) for result in first]
     assert isinstance(first[0], kvstore.NeedsStrong) == (levels[0] == "weak")
-    assert again[1].version == first[1].version
+    assert replayed[1].version == first[1].version
 
 
-def test_a_transaction_that_only_reads_says_that_nothing_was_read(db, key):
+def test_fence_error_says_whether_the_transaction_would_have_read_or_written(db, key):
     with db.lock(key) as lock:
         earlier = lock.fenced
     with db.lock(key) as lock:
         db.get(key, fence=lock)
-    for fence, kind in ((Fence(f"{key}unused", 1), kvstore.BadFence), (earlier, kvstore.Fenced)):
-        with pytest.raises(kind, match="Nothing was read"):
+    for fence, error_class in ((Fence(f"{key}unused", 1), kvstore.BadFence), (earlier, kvstore.Fenced)):
+        with pytest.raises(error_class, match="Nothing was read"):
             db.txn([Get(key, fence)])
-        with pytest.raises(kind, match="Nothing was written"):
+        with pytest.raises(error_class, match="Nothing was written"):
             db.txn([Get(key, fence), Put(key, "v")])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore import Client, Delete, Get, Put
 
 
-def test_a_session_reads_what_it_has_written_and_deleted(db: Client, key: str) -> None:
+def test_session_reads_its_own_writes_and_deletes(db: Client, key: str) -> None:
     session = db.session()
     session.delete(f"{key}never")
     assert session.get(f"{key}never") is None

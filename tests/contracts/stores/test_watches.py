@@ -1,4 +1,4 @@
-"""Watches: every store gives the same."""
+"""Watches deliver the same events on every store."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from tests.support.client_helpers import next_changes, next_events
 from tests.support.cluster_harness import wait_until
 
 
-def test_each_write_is_an_event(db: Client) -> None:
-    with db.watch("a/", values=True) as watch, db.watch("a/é") as bare:
+def test_each_write_produces_an_event(db: Client) -> None:
+    with db.watch("a/", values=True) as watch, db.watch("a/é") as without_values:
         for level in ("strong", "weak", "eventual"):
             for value in (b"text\n\n", b"\xff", b"", b"large" * 100_000):
-                db.put("a", "beside it")
+                db.put("a", "outside the prefix")
                 written = db.put(f"a/é {level}", value, consistency=level)
                 (event,) = next_events(watch)
                 assert event == Event(written.key, "put", written.version, value, event.id)
         deleted = db.delete("a/é strong")
         assert [(event.kind, event.version) for event in next_events(watch)] == [("delete", deleted.version)]
-        assert next_events(bare)[0].value is None
+        assert next_events(without_values)[0].value is None
         db.batch([Put(f"a/{number}", "1") for number in range(50)])
         assert next_changes(watch, 50) == {("put", f"a/{number}") for number in range(50)}
         db.txn([Incr("a/1"), Delete("a/2")])
         assert next_changes(watch, 2) == {("put", "a/1"), ("delete", "a/2")}
 
 
-def test_what_changes_nothing_is_no_event(db: Client, address: str) -> None:
+def test_operations_that_change_no_value_produce_no_event(db: Client, address: str) -> None:
     db.put("b/there", "1", w="all" if backend_kind(address) == "cluster" else None)
     with db.watch("") as watch:
         with pytest.raises(kvstore.ConditionFailed):
@@ -45,9 +45,9 @@ def test_what_changes_nothing_is_no_event(db: Client, address: str) -> None:
         assert next_changes(watch) == {("put", "b/last")}
 
 
-def test_an_expiry_is_an_event_though_nobody_reads(db: Client, brief: float) -> None:
+def test_expiry_produces_an_event_without_a_read(db: Client, short_ttl: float) -> None:
     with db.watch("c/") as watch:
-        written = db.put("c/brief", "", ttl=brief)
+        written = db.put("c/brief", "", ttl=short_ttl)
         event = next(event for event in watch if event.kind != "put")
         assert (event.kind, event.version) == ("expire", written.version)
         db.put("c/long", "", ttl=600)
@@ -56,7 +56,7 @@ def test_an_expiry_is_an_event_though_nobody_reads(db: Client, brief: float) -> 
         assert (event.kind, event.version) == ("delete", deleted.version)
 
 
-def test_it_goes_on_behind_an_id_or_reads_anew(db: Client) -> None:
+def test_watch_resumes_after_an_event_id_and_resets_after_an_invalid_one(db: Client) -> None:
     with db.watch("d/") as watch:
         for _ in range(2):  # an overwrite is part of the history, too
             db.put("d/1", "")
@@ -79,14 +79,14 @@ def test_a_timeout_of_zero_polls_for_events(db: Client) -> None:
         db.watch("poll/", max_outage=0)
 
 
-def test_closing_ends_the_loop_of_another_thread(db: Client) -> None:
+def test_closing_a_watch_ends_its_iteration_in_another_thread(db: Client) -> None:
     with ThreadPoolExecutor() as pool, db.watch("e/") as watch:
         seen = pool.submit(list, watch)
         assert watch.next(0.01) is None
     assert seen.result() == []
 
 
-async def test_a_wait_that_is_cancelled_loses_nothing(db: Client) -> None:
+async def test_cancelled_wait_loses_no_event(db: Client) -> None:
     async with pickle.loads(pickle.dumps(db)) as client:
         watch = await client.watch("f/")
         with pytest.raises(TimeoutError):

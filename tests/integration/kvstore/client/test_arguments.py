@@ -1,4 +1,7 @@
-"""What a call may be given, and what it says to a wrong type: over a file, and by the same code over a cluster."""
+"""Tests which argument types the client accepts, and its errors for other types.
+
+The tests use a file. The same code checks the arguments for every backend.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,12 @@ from kvstore import Delete, Fence, Get, Put
 
 @pytest.fixture(scope="module")
 def db(tmp_path_factory: pytest.TempPathFactory) -> Iterator[kvstore.Client]:
-    with kvstore.open(tmp_path_factory.mktemp("arguments") / "app.db") as opened:
-        yield opened
+    with kvstore.open(tmp_path_factory.mktemp("arguments") / "app.db") as client:
+        yield client
 
 
-NO_VALUES = [None, 5, True, 1.5, [1, 2], {"a": 1}, datetime.date(2026, 1, 1)]
-AS_VALUES: list[Callable[[Any, Any], Any]] = [
+INVALID_VALUES = [None, 5, True, 1.5, [1, 2], {"a": 1}, datetime.date(2026, 1, 1)]
+CALLS_WITH_A_VALUE: list[Callable[[Any, Any], Any]] = [
     lambda db, value: db.put("k", value),
     lambda db, value: db.batch([Put("other", "v"), Put("k", value)]),
     lambda db, value: db.compare_and_set("k", None, [value]),
@@ -28,11 +31,11 @@ AS_VALUES: list[Callable[[Any, Any], Any]] = [
 ]
 
 
-@pytest.mark.parametrize("value", NO_VALUES, ids=lambda value: type(value).__name__)
-def test_what_is_neither_bytes_nor_text_is_no_value(db: kvstore.Client, value: object) -> None:
-    for put in AS_VALUES:
+@pytest.mark.parametrize("value", INVALID_VALUES, ids=lambda value: type(value).__name__)
+def test_value_that_is_not_bytes_or_str_is_rejected(db: kvstore.Client, value: object) -> None:
+    for call in CALLS_WITH_A_VALUE:
         with pytest.raises(TypeError, match="A value must be bytes or str, not"):
-            put(db, value)
+            call(db, value)
     assert list(db.list()) == []
 
 
@@ -41,7 +44,7 @@ def test_what_is_neither_bytes_nor_text_is_no_value(db: kvstore.Client, value: o
     ["ab", b"ab", bytearray(b"ab"), memoryview(b"xaybz")[1::2], array.array("B", b"ab")],
     ids=lambda value: type(value).__name__,
 )
-def test_text_and_all_that_is_like_bytes_is_a_value(db: kvstore.Client, value: Any) -> None:
+def test_str_and_bytes_like_values_are_accepted(db: kvstore.Client, value: Any) -> None:
     db.put("like", value)
     db.compare_and_set("like", value, value)
     db.batch([Put("like", value)])
@@ -51,17 +54,17 @@ def test_text_and_all_that_is_like_bytes_is_a_value(db: kvstore.Client, value: A
     db.delete("like", if_match=found)
 
 
-WRONG: dict[str, tuple[str, Callable[[Any], Any]]] = {
-    "key of a number": ("Invalid key: it must be a str", lambda db: db.put(7, "v")),
-    "no key": ("Invalid key: it must be a str", lambda db: db.delete(None)),
+WRONG_TYPES: dict[str, tuple[str, Callable[[Any], Any]]] = {
+    "key is a number": ("Invalid key: it must be a str", lambda db: db.put(7, "v")),
+    "key is None": ("Invalid key: it must be a str", lambda db: db.delete(None)),
     "key in a batch": ("Invalid key: it must be a str", lambda db: db.batch([Put("a", "v"), Get(5)])),
-    "no operation": ("a Put, Get or Delete", lambda db: db.batch([("put", "k", "v")])),
+    "operation is a tuple": ("a Put, Get or Delete", lambda db: db.batch([("put", "k", "v")])),
     "prefix": ("Invalid prefix: it must be a str", lambda db: list(db.list([5]))),
     "after": ("Invalid after: it must be a str", lambda db: list(db.list(after=[5]))),
     "limit": ("limit: it must be a whole number", lambda db: list(db.list(limit="5"))),
-    "ttl of text": ("ttl: it must be a number of seconds", lambda db: db.put("k", "v", ttl="5")),
-    "ttl of a truth value": ("ttl: it must be a number of seconds", lambda db: db.put("k", "v", ttl=True)),
-    "ttl of a timedelta": ("ttl: it must be a number", lambda db: db.put("k", "v", ttl=datetime.timedelta(seconds=5))),
+    "ttl is a str": ("ttl: it must be a number of seconds", lambda db: db.put("k", "v", ttl="5")),
+    "ttl is a bool": ("ttl: it must be a number of seconds", lambda db: db.put("k", "v", ttl=True)),
+    "ttl is a timedelta": ("ttl: it must be a number", lambda db: db.put("k", "v", ttl=datetime.timedelta(seconds=5))),
     "ttl in a batch": ("ttl: it must be a number", lambda db: db.batch([Put("k", "v", ttl="5s")])),
     "timeout": ("timeout: it must be a number of seconds", lambda db: db.get("k", timeout="1")),
     "content type": ("Invalid content_type: it must be a str", lambda db: db.put("k", "v", content_type=5)),
@@ -82,7 +85,7 @@ WRONG: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "locks": ("Invalid prefix: it must be a str", lambda db: db.locks([5])),
     "lock_info": ("Invalid lock's name: it must be a str", lambda db: db.lock_info(None)),
     "candidate": ("Invalid candidate: it must be a str", lambda db: db.vote("v", 5)),
-    "proposal of an object": ("serializable as JSON", lambda db: db.vote("v", "me", {"a": object()})),
+    "vote value is not JSON": ("serializable as JSON", lambda db: db.vote("v", "me", {"a": object()})),
     "vote's name": ("Invalid vote's name: it must be a str", lambda db: db.vote_result(5)),
     "timeout of a client": ("timeout: it must be a number", lambda _: kvstore.connect("h:1", timeout="5")),  # type: ignore[arg-type]
     "timeout of a file": ("timeout: it must be a number", lambda _: kvstore.open("app.db", timeout=None)),  # type: ignore[arg-type]
@@ -94,16 +97,16 @@ WRONG: dict[str, tuple[str, Callable[[Any], Any]]] = {
 }
 
 
-@pytest.mark.parametrize("what", WRONG)
-def test_a_wrong_type_is_told_what_to_pass(db: kvstore.Client, what: str) -> None:
-    told, call = WRONG[what]
-    with pytest.raises(TypeError, match=told):
+@pytest.mark.parametrize("case", WRONG_TYPES)
+def test_type_error_names_the_argument_and_the_expected_type(db: kvstore.Client, case: str) -> None:
+    message, call = WRONG_TYPES[case]
+    with pytest.raises(TypeError, match=message):
         call(db)
     assert list(db.list()) == []
     assert db.vote_result("v") is None
 
 
-def test_a_key_may_be_given_as_its_bytes(db: kvstore.Client) -> None:
+def test_key_may_be_utf8_bytes(db: kvstore.Client) -> None:
     key: Any = "né".encode()
     db.put(key, "v")
     assert [entry.key for entry in db.list(key)] == ["né"]
@@ -112,7 +115,7 @@ def test_a_key_may_be_given_as_its_bytes(db: kvstore.Client) -> None:
         db.get(key[:2])
 
 
-def test_a_proposal_is_what_all_are_told(db: kvstore.Client) -> None:
+def test_vote_value_is_returned_in_its_json_form(db: kvstore.Client) -> None:
     moment = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
     assert db.vote("json", "me", {"at": moment, "n": (1, None)}).value == {
         "at": "2026-01-02T00:00:00+00:00",
@@ -122,9 +125,9 @@ def test_a_proposal_is_what_all_are_told(db: kvstore.Client) -> None:
         db.vote("nan", "me", [float("nan")])
 
 
-def test_numbers_of_other_libraries_are_numbers(db: kvstore.Client) -> None:
-    class Whole:
-        """As numpy has them."""
+def test_numeric_types_of_other_libraries_are_accepted(db: kvstore.Client) -> None:
+    class Scalar:
+        """A number that is neither an int nor a float, like the scalar types of NumPy."""
 
         def __index__(self) -> int:
             return 1
@@ -132,18 +135,18 @@ def test_numbers_of_other_libraries_are_numbers(db: kvstore.Client) -> None:
         def __float__(self) -> float:
             return 30.0
 
-    one: Any = Whole()
-    db.put("n", "v", ttl=one, w=one, timeout=one)
-    assert [entry.key for entry in db.list(limit=one)] == ["n"]
+    scalar: Any = Scalar()
+    db.put("n", "v", ttl=scalar, w=scalar, timeout=scalar)
+    assert [entry.key for entry in db.list(limit=scalar)] == ["n"]
     db.delete("n")
 
 
-def test_what_was_read_and_is_still_so_may_be_written_over(db: kvstore.Client) -> None:
-    nothing = db.get("still")
-    first = db.put("still", "1", if_match=nothing)
+def test_if_match_accepts_the_result_of_a_read_including_none(db: kvstore.Client) -> None:
+    missing = db.get("still")
+    first = db.put("still", "1", if_match=missing)
     for stale in (
-        lambda: db.put("still", "x", if_match=nothing),
-        lambda: db.delete("still", if_match=nothing),
+        lambda: db.put("still", "x", if_match=missing),
+        lambda: db.delete("still", if_match=missing),
     ):
         with pytest.raises(kvstore.VersionMismatch) as changed:
             stale()
@@ -153,8 +156,8 @@ def test_what_was_read_and_is_still_so_may_be_written_over(db: kvstore.Client) -
     results = db.batch(
         [
             Put("still", "x", if_match=found),
-            Put("still", "x", if_match=nothing),
-            Delete("still", if_match=nothing),
+            Put("still", "x", if_match=missing),
+            Delete("still", if_match=missing),
             Get("still"),
         ]
     )
@@ -170,15 +173,15 @@ def test_what_was_read_and_is_still_so_may_be_written_over(db: kvstore.Client) -
         db.put("still", "4", if_match=found, create=True)
 
 
-def test_what_can_not_be_sent_is_a_result_of_its_own_in_a_batch(db: kvstore.Client) -> None:
+def test_invalid_operation_in_a_batch_fails_without_the_others(db: kvstore.Client) -> None:
     bad = [
         Put("\ud800", "v"),
         Put("a", "v", content_type="a\r\nb"),
         Put("b", "v", ttl=float("nan")),
         Delete("c", '"\n'),
     ]
-    *refused, written = db.batch([*bad, Put("good", "v")])
-    assert [type(result) for result in refused] == [kvstore.BadRequest] * 4
+    *rejected, written = db.batch([*bad, Put("good", "v")])
+    assert [type(result) for result in rejected] == [kvstore.BadRequest] * 4
     assert isinstance(written, kvstore.Written)
     assert [entry.key for entry in db.list()] == ["good"]
     db.delete("good")

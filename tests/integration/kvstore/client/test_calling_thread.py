@@ -1,4 +1,4 @@
-"""Synchronous calls that start on the calling thread, and the connections of a client that knows its nodes."""
+"""Tests synchronous calls that start on the calling thread, and their handover to the background event loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ import kvstore
 from kvstore.api import request_ids
 from kvstore.backends.cluster.transport import blocking, known_addresses
 from kvstore.client import background_loop
-from tests.integration.kvstore.client import test_sync_client
 from tests.support.scripted_node import (
     VALUE,
     WRITTEN,
@@ -27,14 +26,12 @@ from tests.support.scripted_node import (
     serve_nodes,
 )
 
-serve = test_sync_client.serve
-
 
 class CurrentNode(ScriptedNode):
     """A node that sends its clock, as a node with request ids does. It responds only while `is_running` is set."""
 
-    def __init__(self, *deeds, headers=None):
-        super().__init__(*deeds)
+    def __init__(self, *actions, headers=None):
+        super().__init__(*actions)
         self.headers = headers or {}
         self.is_running = threading.Event()
         self.is_running.set()
@@ -47,29 +44,29 @@ class CurrentNode(ScriptedNode):
 
 
 @pytest.fixture
-def patient(monkeypatch):
-    """Keep a call on its thread however slow the machine is."""
+def no_handover(monkeypatch):
+    """Keep a call on the calling thread, however slow the machine is."""
     monkeypatch.setattr(blocking, "SLOW_S", 20)
     monkeypatch.setattr(blocking, "CONNECT_S", 20)
 
 
-def test_a_lone_call_does_not_need_the_event_loop(serve, patient):
+def test_single_call_does_not_need_the_event_loop(serve, no_handover):
     node = CurrentNode(VALUE, VALUE, problem(404, "not-found"), WRITTEN)
     with kvstore.connect(serve(node)) as client:
         client.get("k")
-        may_go_on = threading.Event()
-        gave_up = []
-        background_loop._loop_thread.loop.call_soon_threadsafe(lambda: gave_up.append(not may_go_on.wait(20)))
+        unblock_loop = threading.Event()
+        timed_out = []
+        background_loop._loop_thread.loop.call_soon_threadsafe(lambda: timed_out.append(not unblock_loop.wait(20)))
         try:
             assert client.get("k").text == "v"
             assert client.get("missing") is None
             assert client.put("k", "v").version == "1"
-            assert not gave_up
+            assert not timed_out
         finally:
-            may_go_on.set()
+            unblock_loop.set()
 
 
-def test_the_event_loop_finishes_a_slow_write_without_sending_it_again(serve, monkeypatch):
+def test_event_loop_finishes_a_slow_write_without_sending_it_again(serve, monkeypatch):
     node = CurrentNode(WRITTEN)
     with kvstore.connect(serve(node), idempotent=False, timeout=30) as client:
         client.put("k", "first")
@@ -79,15 +76,15 @@ def test_the_event_loop_finishes_a_slow_write_without_sending_it_again(serve, mo
         value = os.urandom(1 << 19)
         assert client.put("k", "second").version == "1"
         assert client.put("k", value).version == "1"
-    assert [heard.body for heard in node.requests] == [b"first", b"second", value]
+    assert [request.body for request in node.requests] == [b"first", b"second", value]
 
 
-def test_a_write_whose_response_is_lost_is_retried_only_with_its_request_id(serve, patient):
+def test_write_with_a_lost_response_is_retried_only_with_its_request_id(serve, no_handover):
     node = CurrentNode(WRITTEN, Disconnect(), WRITTEN)
     with kvstore.connect(serve(node)) as client:
         client.put("k", "first")
         client.put("k", "second")
-    first, lost, retry = (heard.headers["Idempotency-Key"] for heard in node.requests)
+    first, lost, retry = (request.headers["Idempotency-Key"] for request in node.requests)
     assert first.startswith(request_ids.PREFIX), "a new client learns the cluster's time before its first write"
     assert lost.startswith(request_ids.PREFIX)
     assert first != lost == retry
@@ -100,7 +97,7 @@ def test_a_write_whose_response_is_lost_is_retried_only_with_its_request_id(serv
     assert len(node.requests) == 2
 
 
-def test_a_read_goes_to_the_next_node_when_the_first_is_silent(serve):
+def test_read_fails_over_when_the_first_node_does_not_respond(serve):
     first = CurrentNode(VALUE, StaySilent())
     second = CurrentNode(Respond(200, b"other", VALUE.headers))
     with kvstore.connect(serve(first, second), routing=False, timeout=30) as client:
@@ -108,7 +105,7 @@ def test_a_read_goes_to_the_next_node_when_the_first_is_silent(serve):
         assert client.get("k").text == "other"
 
 
-def test_a_signal_handler_may_use_the_client_and_interrupt_the_call(serve, patient):
+def test_signal_handler_may_use_the_client_and_interrupt_a_call(serve, no_handover):
     def signal_the_caller(_):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
         return StaySilent()
@@ -116,7 +113,7 @@ def test_a_signal_handler_may_use_the_client_and_interrupt_the_call(serve, patie
     def handler(*_):
         raise KeyboardInterrupt(client.get("k").text)
 
-    before = signal.signal(signal.SIGUSR1, handler)
+    previous_handler = signal.signal(signal.SIGUSR1, handler)
     try:
         with kvstore.connect(serve(CurrentNode(VALUE, signal_the_caller, VALUE))) as client:
             client.get("k")
@@ -124,10 +121,10 @@ def test_a_signal_handler_may_use_the_client_and_interrupt_the_call(serve, patie
                 client.get("k")
             assert client.get("k").text == "v"
     finally:
-        signal.signal(signal.SIGUSR1, before)
+        signal.signal(signal.SIGUSR1, previous_handler)
 
 
-def test_a_write_that_was_sent_is_unknown_if_the_client_is_closed(serve, patient):
+def test_sent_write_has_an_unknown_outcome_if_the_client_is_closed(serve, no_handover):
     def close_the_client(_):
         client.close()
         return Disconnect()

@@ -1,3 +1,5 @@
+"""Fixtures for tests of the file backend: a path, an adjustable clock, and clients that share the file."""
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -10,22 +12,22 @@ from kvstore.backends.file.store import FileStore
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.runtime.clock import SystemClock
 
-Opened = Callable[[], Awaitable[AsyncClient]]
+OpenClient = Callable[[], Awaitable[AsyncClient]]
 
 
 class ShiftedClock:
-    """The machine's clocks, and what a test adds to them."""
+    """The system's wall clock and monotonic clock, each with an offset that a test can set."""
 
     def __init__(self) -> None:
-        self._straight = SystemClock()
+        self._system = SystemClock()
         self.wall_shift_ms = 0
         self.monotonic_shift_s = 0.0
 
     def wall_ms(self) -> int:
-        return self._straight.wall_ms() + self.wall_shift_ms
+        return self._system.wall_ms() + self.wall_shift_ms
 
     def monotonic_s(self) -> float:
-        return self._straight.monotonic_s() + self.monotonic_shift_s
+        return self._system.monotonic_s() + self.monotonic_shift_s
 
 
 @pytest.fixture
@@ -39,16 +41,16 @@ def clock() -> ShiftedClock:
 
 
 @pytest.fixture
-async def opened(path: Path, clock: ShiftedClock) -> AsyncIterator[Opened]:
-    """Opens the file once more, as another process would."""
+async def open_client(path: Path, clock: ShiftedClock) -> AsyncIterator[OpenClient]:
+    """Yield a function that opens another independent client of the file, as another process would."""
     async with AsyncExitStack() as stack:
 
-        async def another() -> AsyncClient:
+        async def open_another() -> AsyncClient:
             return await stack.enter_async_context(AsyncClient(FileStore(path, clock=clock), clock=clock.monotonic_s))
 
-        yield another
+        yield open_another
 
 
 @pytest.fixture
-async def db(opened: Opened) -> AsyncClient:
-    return await opened()
+async def db(open_client: OpenClient) -> AsyncClient:
+    return await open_client()

@@ -1,4 +1,4 @@
-"""Gets that run in the calling thread keep the promises of gets that run in a transaction."""
+"""A get that runs in the calling thread has the same guarantees as a get that runs in a transaction."""
 
 import asyncio
 import os
@@ -57,7 +57,7 @@ def db(path, clock):
         yield client
 
 
-def test_a_get_needs_no_other_thread_and_gives_what_a_transaction_gives(db, warm_up, monkeypatch):
+def test_direct_get_needs_no_other_thread_and_matches_a_transactional_get(db, warm_up, monkeypatch):
     (expected,) = db.batch([kvstore.Get("a")])
     warm_up(db)
     with monkeypatch.context() as patch:
@@ -74,7 +74,7 @@ def test_a_get_needs_no_other_thread_and_gives_what_a_transaction_gives(db, warm
         db.get("a")
 
 
-def test_a_get_sees_every_acknowledged_write_of_another_client(db, path, warm_up):
+def test_get_sees_every_acknowledged_write_of_another_client(db, path, warm_up):
     with kvstore.open(path) as other:
         for number in range(5):
             warm_up(db)
@@ -82,7 +82,7 @@ def test_a_get_sees_every_acknowledged_write_of_another_client(db, path, warm_up
             assert db.get("a").text == str(number)
 
 
-def test_a_get_never_shows_the_pages_of_an_unfinished_or_crashed_transaction(db, path, warm_up):
+def test_get_never_sees_the_pages_of_an_unfinished_or_crashed_transaction(db, path, warm_up):
     db.batch([kvstore.Put(f"k{number:03}", b"." * 1_000) for number in range(400)])
     warm_up(db)
     command = [sys.executable, "-c", SPILLING_WRITER, str(path)]
@@ -94,7 +94,7 @@ def test_a_get_never_shows_the_pages_of_an_unfinished_or_crashed_transaction(db,
     assert all(db.get(f"k{number:03}") is not None for number in range(400))
 
 
-def test_a_damaged_value_is_detected(db, path, warm_up):
+def test_corrupt_value_is_detected(db, path, warm_up):
     warm_up(db)
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("UPDATE entries SET value = ?", (b"first valuf",))
@@ -104,7 +104,7 @@ def test_a_damaged_value_is_detected(db, path, warm_up):
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_removed_or_replaced_file_is_noticed(db, path, warm_up, is_replaced):
+def test_removed_or_replaced_file_is_detected(db, path, warm_up, is_replaced):
     copy = shutil.copy(path, path.with_name("copy.db"))
     warm_up(db)
     os.replace(copy, path) if is_replaced else path.unlink()
@@ -113,7 +113,7 @@ def test_a_removed_or_replaced_file_is_noticed(db, path, warm_up, is_replaced):
             db.get("a")
 
 
-def test_an_expired_value_does_not_return_when_the_clock_is_set_back(db, clock, warm_up):
+def test_expired_value_stays_expired_when_the_clock_is_set_back(db, clock, warm_up):
     db.put("a", "brief", ttl=60)
     warm_up(db)
     clock.wall_shift_ms = 61_000
@@ -122,7 +122,7 @@ def test_an_expired_value_does_not_return_when_the_clock_is_set_back(db, clock, 
     assert db.get("a") is None
 
 
-def test_changes_in_a_write_ahead_log_are_seen(db, path):
+def test_get_sees_changes_in_a_write_ahead_log(db, path):
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("PRAGMA journal_mode = wal")
         while time.time() < path.stat().st_ctime + 0.05:
@@ -132,7 +132,7 @@ def test_changes_in_a_write_ahead_log_are_seen(db, path):
         assert db.get("a") is None
 
 
-def test_the_change_time_is_not_trusted_after_the_system_clock_is_set_back(db, warm_up, monkeypatch):
+def test_file_change_time_is_not_trusted_after_the_system_clock_is_set_back(db, warm_up, monkeypatch):
     warm_up(db)
     real_ns = time.time_ns
     real_coarse_ns = time.clock_gettime_ns
@@ -144,8 +144,7 @@ def test_the_change_time_is_not_trusted_after_the_system_clock_is_set_back(db, w
         assert snapshot_of(db) is None
 
 
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_a_timeout_that_a_signal_handler_raises_reaches_the_caller(db, warm_up, monkeypatch):
+def test_timeout_raised_by_a_signal_handler_reaches_the_caller(db, warm_up, monkeypatch):
     warm_up(db)
 
     def interrupted(path):
@@ -156,7 +155,8 @@ def test_a_timeout_that_a_signal_handler_raises_reaches_the_caller(db, warm_up, 
         db.get("a")
 
 
-def test_a_fork_is_safe_while_another_thread_reads(db, warm_up):
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+def test_fork_is_safe_while_another_thread_reads(db, warm_up):
     warm_up(db)
     stop = threading.Event()
 
@@ -183,8 +183,8 @@ def test_a_fork_is_safe_while_another_thread_reads(db, warm_up):
         reader.join()
 
 
-async def test_the_event_loop_runs_while_a_get_waits_for_a_locked_file(opened, path):
-    db = await opened()
+async def test_event_loop_runs_while_a_get_waits_for_a_locked_file(open_client, path):
+    db = await open_client()
     await db.put("a", "1")
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN EXCLUSIVE")
@@ -195,8 +195,8 @@ async def test_the_event_loop_runs_while_a_get_waits_for_a_locked_file(opened, p
     assert (await reading).text == "1"
 
 
-async def test_a_task_that_polls_lets_other_tasks_run(opened):
-    db = await opened()
+async def test_task_that_polls_a_key_lets_other_tasks_run(open_client):
+    db = await open_client()
     has_run = asyncio.Event()
     asyncio.get_running_loop().call_soon(has_run.set)
     for _ in range(100):

@@ -1,4 +1,4 @@
-"""kvstore.open(): the same methods as a cluster's client, the same refusals, and what a file adds to them."""
+"""Tests keys and values in a file opened with kvstore.open(), including busy, corrupt and foreign files."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ import pytest
 import kvstore
 from kvstore import Get
 from kvstore.client.async_client import AsyncClient
-from tests.integration.kvstore.backends.file.conftest import Opened, ShiftedClock
+from tests.integration.kvstore.backends.file.conftest import OpenClient, ShiftedClock
 
 
-async def test_what_is_written_is_read_with_all_that_belongs_to_it(db: AsyncClient) -> None:
+async def test_get_returns_the_value_with_its_metadata_and_receipt(db: AsyncClient) -> None:
     written = await db.put("a/ä", "text", content_type="text/plain", consistency="weak", w="all")
     found = await db.get("a/ä", r=1)
     assert found is not None
@@ -33,24 +33,28 @@ async def test_what_is_written_is_read_with_all_that_belongs_to_it(db: AsyncClie
     assert await db.get("b") is None
 
 
-async def test_a_second_client_of_the_file_sees_it_at_once_and_versions_grow(opened: Opened) -> None:
-    one = await opened()
-    other = await opened()
-    versions = [(await client.put("a", b"%d" % turn)).version for turn in range(4) for client in (one, other)]
-    versions += [(await one.delete("a")).version, (await other.delete("a")).version, (await one.put("a", "x")).version]
+async def test_clients_of_one_file_see_each_others_writes_and_versions_increase(open_client: OpenClient) -> None:
+    first = await open_client()
+    second = await open_client()
+    versions = [(await client.put("a", b"%d" % number)).version for number in range(4) for client in (first, second)]
+    versions += [
+        (await first.delete("a")).version,
+        (await second.delete("a")).version,
+        (await first.put("a", "x")).version,
+    ]
     assert versions == sorted(set(versions))
     assert all(len(version) == 16 for version in versions)
-    found = await other.get("a")
+    found = await second.get("a")
     assert found is not None
     assert found.text == "x"
 
 
-async def test_what_is_no_version_is_refused(db: AsyncClient) -> None:
+async def test_malformed_version_is_rejected(db: AsyncClient) -> None:
     with pytest.raises(kvstore.BadRequest, match="pass the version that a read or a write returned"):
         await db.put("a", "x", if_match="12")
 
 
-async def test_what_expired_does_not_come_back_when_the_clock_does(db: AsyncClient, clock: ShiftedClock) -> None:
+async def test_expired_keys_stay_expired_when_the_clock_is_set_back(db: AsyncClient, clock: ShiftedClock) -> None:
     for key in ("got", "listed", "batched", "put over", "swept"):
         await db.put(key, "x", ttl=60, fence=None)
     await db.put("stays", "x")
@@ -65,7 +69,7 @@ async def test_what_expired_does_not_come_back_when_the_clock_does(db: AsyncClie
     assert await db.batch([Get("batched")]) == [None]
     with pytest.raises(kvstore.VersionMismatch):
         await db.put("put over", "y", if_match="*")
-    await db.put("stays", "y")  # sweeps up what nobody asks for
+    await db.put("stays", "y")  # A write also removes expired keys that no call has read.
 
     clock.wall_shift_ms = 0
     assert [entry.key async for entry in db.list()] == ["stays"]
@@ -73,13 +77,13 @@ async def test_what_expired_does_not_come_back_when_the_clock_does(db: AsyncClie
         assert await db.get(key) is None, key
 
 
-async def test_a_rotten_value_is_an_error_and_never_an_absence(db: AsyncClient, path: Path) -> None:
+async def test_corrupt_value_raises_an_error_instead_of_reading_as_missing(db: AsyncClient, path: Path) -> None:
     await db.put("a", "1")
     await db.put("b", "2")
-    meddler = sqlite3.connect(path)
-    meddler.execute("UPDATE entries SET value = x'39' WHERE key = x'61'")
-    meddler.commit()
-    meddler.close()
+    connection = sqlite3.connect(path)
+    connection.execute("UPDATE entries SET value = x'39' WHERE key = x'61'")
+    connection.commit()
+    connection.close()
     with pytest.raises(kvstore.ReadFailed, match="is corrupt") as failure:
         await db.get("a")
     assert failure.value.code == "damaged"
@@ -94,29 +98,29 @@ async def test_a_rotten_value_is_an_error_and_never_an_absence(db: AsyncClient, 
     assert found.text == "3"
 
 
-async def test_a_file_that_others_hold_is_waited_for_until_the_deadline(db: AsyncClient, path: Path) -> None:
+async def test_call_waits_for_a_locked_file_until_its_deadline(db: AsyncClient, path: Path) -> None:
     await db.put("a", "1")
-    other = sqlite3.connect(path, isolation_level=None)
-    other.execute("BEGIN EXCLUSIVE")
-    with pytest.raises(kvstore.Overloaded, match="Nothing was read or written") as refusal:
+    connection = sqlite3.connect(path, isolation_level=None)
+    connection.execute("BEGIN EXCLUSIVE")
+    with pytest.raises(kvstore.Overloaded, match="Nothing was read or written") as caught:
         await db.put("a", "2", timeout=0.1)
-    assert refusal.value.outcome == "not-applied"
+    assert caught.value.outcome == "not-applied"
     with pytest.raises(kvstore.ReadTimedOut):
         await db.get("a", timeout=0.1)
     waiting = asyncio.ensure_future(db.put("a", "3"))
     await asyncio.sleep(0)
-    other.execute("COMMIT")
-    other.close()
+    connection.execute("COMMIT")
+    connection.close()
     await waiting
     found = await db.get("a")
     assert found is not None
     assert found.text == "3"
 
 
-async def test_a_cancelled_write_is_whole_or_not_there(db: AsyncClient) -> None:
-    for turn in range(20):
-        writing = asyncio.ensure_future(db.put(f"a{turn}", "1"))
-        for _ in range(turn % 4):
+async def test_cancelled_write_is_applied_completely_or_not_at_all(db: AsyncClient) -> None:
+    for number in range(20):
+        writing = asyncio.ensure_future(db.put(f"a{number}", "1"))
+        for _ in range(number % 4):
             await asyncio.sleep(0)
         writing.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -125,17 +129,17 @@ async def test_a_cancelled_write_is_whole_or_not_there(db: AsyncClient) -> None:
     assert {entry.size async for entry in db.list()} == {1}
 
 
-async def test_a_cancelled_call_on_a_busy_file_logs_nothing(
+async def test_cancelled_call_on_a_busy_file_logs_nothing(
     db: AsyncClient, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     gc.collect()
     caplog.clear()
-    with closing(sqlite3.connect(path)) as other:
-        other.execute("BEGIN EXCLUSIVE")
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("BEGIN EXCLUSIVE")
         for _ in range(20):
             writing = asyncio.ensure_future(db.put("a", "1"))
             await asyncio.sleep(0)
-            time.sleep(0.002)  # noqa: ASYNC251 - the file's thread finds it busy before the loop hears of that
+            time.sleep(0.002)  # noqa: ASYNC251 - the worker thread must find the file busy before the loop runs
             writing.cancel()
             await asyncio.wait([writing])
     await db.put("after", "1")
@@ -143,17 +147,17 @@ async def test_a_cancelled_call_on_a_busy_file_logs_nothing(
     assert not caplog.records
 
 
-def test_a_strangers_file_is_refused_with_words(path: Path) -> None:
-    path.write_text("dear friend")
-    with kvstore.open(path) as db, pytest.raises(kvstore.BadRequest, match="Nothing was changed") as refusal:
+def test_foreign_file_and_memory_path_are_rejected(path: Path) -> None:
+    path.write_text("not a database")
+    with kvstore.open(path) as db, pytest.raises(kvstore.BadRequest, match="Nothing was changed") as caught:
         db.get("a")
-    assert refusal.value.code == "bad-file"
-    assert path.read_text() == "dear friend"
+    assert caught.value.code == "bad-file"
+    assert path.read_text() == "not a database"
     with pytest.raises(ValueError, match="needs the path of a file"):
         kvstore.open(":memory:")
 
 
-def test_without_await_and_from_many_threads(path: Path) -> None:
+def test_threads_share_a_sync_client_and_exclude_each_other_with_a_lock(path: Path) -> None:
     with kvstore.open(path) as db:
 
         def count() -> None:
@@ -174,8 +178,7 @@ def test_without_await_and_from_many_threads(path: Path) -> None:
         assert [entry.key for entry in db.list()] == ["n"]
 
 
-def test_a_child_of_a_fork_uses_the_same_client(path: Path) -> None:
-    """The one with await; the one without has a thread, which no child inherits, and says so."""
+def test_forked_child_can_use_the_async_client_of_its_parent(path: Path) -> None:
     db = kvstore.open_async(path)
     asyncio.run(db.put("a", "parent"))
     child = os.fork()
@@ -188,9 +191,9 @@ def test_a_child_of_a_fork_uses_the_same_client(path: Path) -> None:
             os._exit(code)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
-    async def look() -> list[str]:
+    async def list_keys() -> list[str]:
         found = [entry.key async for entry in db.list()]
         await db.close()
         return found
 
-    assert asyncio.run(look()) == ["a", "b"]
+    assert asyncio.run(list_keys()) == ["a", "b"]

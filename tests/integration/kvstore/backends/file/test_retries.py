@@ -1,4 +1,4 @@
-"""A file replays a write even while it cannot be written."""
+"""The file backend replays the result of a retried write even while the file is locked against writing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import kvstore
 
 
-def test_a_retry_is_replayed_while_another_program_holds_the_write_lock(tmp_path):
+def test_retry_is_replayed_while_another_program_holds_the_write_lock(tmp_path):
     with kvstore.open(tmp_path / "app.db") as db, closing(sqlite3.connect(tmp_path / "app.db")) as other:
         assert db.incr("n", idempotency_key="first") == 1
         other.execute("BEGIN IMMEDIATE")

@@ -1,13 +1,15 @@
-"""A process that shares a file with others: `python -m tests.integration.kvstore.backends.file.worker TASK FILE LOG`.
+"""A worker process for tests in which several processes share one file.
 
-    count   increments one counter inside a lock, reading it and then writing one more under the fence, until its stdin
-            ends. If there is a file LOG.pause it stops itself (SIGSTOP) between reading and writing.
-    fence   the same, reading under the fence, too
-    change  increments a bare register, INCREMENTS times
-    vote    proposes itself in one vote after another
+Usage: python -m tests.integration.kvstore.backends.file.worker TASK FILE LOG
 
-Each line of LOG is one thing that it knows to have happened, as JSON, told before the next thing is begun: so one that
-is killed has told all but its last step.
+    count   Increment a counter under a lock, with a plain read and a fenced write, until stdin is closed. If a file
+            like LOG with the suffix .pause exists, stop with SIGSTOP between the read and the write.
+    fence   Like `count`, but the read is fenced too.
+    change  Increment a register INCREMENTS times, without a lock.
+    vote    Propose this process in VOTES votes, one after another.
+
+The worker appends each event to LOG as a line of JSON before it starts the next step. The log of a killed worker
+therefore lacks at most its last step.
 """
 
 from __future__ import annotations
@@ -38,64 +40,64 @@ REGISTER = b"\0count"
 
 
 class Worker:
-    """One process."""
+    """Runs one task on the shared file, and logs its progress."""
 
     def __init__(self, file: Path, log: Path) -> None:
         self._file = file
         self._log = log.open("a", buffering=1)
         self._pause = log.with_suffix(".pause")
         self._db = kvstore.open(file, timeout=10.0)
-        self._sections = 0
+        self._attempts = 0
 
-    def tell(self, what: str, **more: Any) -> None:
-        """One line of the log."""
-        self._log.write(json.dumps({"what": what, "at": time.monotonic(), "pid": os.getpid(), **more}) + "\n")
+    def log_event(self, event: str, **fields: Any) -> None:
+        """Append one event to the log."""
+        self._log.write(json.dumps({"what": event, "at": time.monotonic(), "pid": os.getpid(), **fields}) + "\n")
 
     def count(self, *, reads_fenced: bool = False) -> None:
-        """Until stdin ends."""
+        """Increment the counter under the lock until stdin is closed."""
         with self._db:
             self._db.get(COUNTER)
-            self.tell("ready")
+            self.log_event("ready")
             while not select.select([sys.stdin], [], [], 0)[0]:
-                self._section(reads_fenced)
-        self.tell("done")
+                self._increment_under_lock(reads_fenced)
+        self.log_event("done")
 
-    def _section(self, reads_fenced: bool) -> None:
-        self._sections += 1
+    def _increment_under_lock(self, reads_fenced: bool) -> None:
+        self._attempts += 1
         try:
             with self._db.lock(LOCK, ttl=TTL_S, wait=60) as lock:
                 fence = lock.fenced
-                self.tell("granted", fence=fence.fence)
+                self.log_event("granted", fence=fence.fence)
                 found = self._db.get(COUNTER, fence=fence if reads_fenced else None)
                 number = int(found.text) + 1 if found else 1
                 if self._pause.exists():
                     self._pause.unlink()
                     os.kill(os.getpid(), signal.SIGSTOP)
-                self.tell("writing", fence=fence.fence, number=number)
-                # The lock object knows that its lease is over; its bare fence does not, and the file has to refuse it.
-                self._db.put(COUNTER, str(number), fence=lock if self._sections % 2 else fence)
-                self.tell("wrote", fence=fence.fence, number=number)
-        except (kvstore.Fenced, kvstore.LockLost) as refusal:
-            self.tell("refused", why=type(refusal).__name__)
+                self.log_event("writing", fence=fence.fence, number=number)
+                # A lock object detects its own expired lease. With a plain Fence, the store must reject the write.
+                self._db.put(COUNTER, str(number), fence=lock if self._attempts % 2 else fence)
+                self.log_event("wrote", fence=fence.fence, number=number)
+        except (kvstore.Fenced, kvstore.LockLost) as error:
+            self.log_event("refused", why=type(error).__name__)
 
     def vote(self) -> None:
-        """In all votes."""
+        """Propose this process in every vote."""
         with self._db:
             for number in range(VOTES):
                 decision = self._db.vote(f"vote {number}", str(os.getpid()), number)
-                self.tell("voted", number=number, winner=decision.winner, is_new=decision.is_new)
+                self.log_event("voted", number=number, winner=decision.winner, is_new=decision.is_new)
 
     def change(self) -> None:
-        """The register alone: no lock, no line, no fence."""
+        """Increment the register directly, without a lock or a fencing token."""
         asyncio.run(self._change())
-        self.tell("done")
+        self.log_event("done")
 
     async def _change(self) -> None:
-        attempts = TransactionRunner(SharedFile(self._file))
-        register = FileRegister(REGISTER, attempts, SystemClock())
+        runner = TransactionRunner(SharedFile(self._file))
+        register = FileRegister(REGISTER, runner, SystemClock())
         for _ in range(INCREMENTS):
             await register.change(lambda value, _: b"%d" % (int(value or b"0") + 1), timeout_s=30)
-        await attempts.close()
+        await runner.close()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What is written down of a call, when the server answers whatever it likes: `fail` only where nothing was done."""
+"""Tests which outcome `kvstore verify` records for each response. It records `fail` only if nothing was applied."""
 
 from __future__ import annotations
 
@@ -17,66 +17,66 @@ from kvstore.tools.verify.workloads.keys import compare_and_set, put, read
 from kvstore.tools.verify.workloads.worker import RunJournal, WorkloadClient
 
 TIMEOUT_S = 0.6
-"""A refusal that may be tried again is, until then."""
+"""The deadline of each call. The client retries temporary errors until the deadline."""
 
-Reply = Callable[[asyncio.StreamWriter], Awaitable[None]]
+Responder = Callable[[asyncio.StreamWriter], Awaitable[None]]
 
 
-def answering(status: int, told: object, **headers: str) -> Reply:
-    """An answer with a JSON body."""
+def json_response(status: int, document: object, **headers: str) -> Responder:
+    """Return a responder that sends the document as a JSON body."""
 
-    async def reply(writer: asyncio.StreamWriter) -> None:
-        body = json.dumps(told).encode()
+    async def respond(writer: asyncio.StreamWriter) -> None:
+        body = json.dumps(document).encode()
         lines = [f"HTTP/1.1 {status} X", f"Content-Length: {len(body)}", "Content-Type: application/problem+json"]
         lines += [f"{name.replace('_', '-')}: {value}" for name, value in headers.items()]
         writer.write("\r\n".join(lines).encode() + b"\r\n\r\n" + body)
         await writer.drain()
 
-    return reply
+    return respond
 
 
-def problem(status: int, code: str, outcome: str | None, **more: object) -> Reply:
-    """A problem object as nodes send them; outcome None leaves that out, as a stranger's proxy would."""
-    said = {"code": code, "status": status, "detail": "x", **more}
-    return answering(status, said if outcome is None else {**said, "outcome": outcome})
+def problem(status: int, code: str, outcome: str | None, **fields: object) -> Responder:
+    """Return a responder that sends problem details. If `outcome` is None, the field is omitted, as by a proxy."""
+    document = {"code": code, "status": status, "detail": "x", **fields}
+    return json_response(status, document if outcome is None else {**document, "outcome": outcome})
 
 
-async def hang_up(writer: asyncio.StreamWriter) -> None:
-    """The request was read, and no answer comes."""
+async def disconnect(writer: asyncio.StreamWriter) -> None:
+    """Close the connection without a response."""
     writer.close()
 
 
-async def half_an_answer(writer: asyncio.StreamWriter) -> None:
-    """The answer breaks off."""
+async def truncated_response(writer: asyncio.StreamWriter) -> None:
+    """Close the connection in the middle of the response body."""
     writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{")
     await writer.drain()
     writer.close()
 
 
 async def silence(writer: asyncio.StreamWriter) -> None:
-    """The request was read, and nothing happens."""
+    """Keep the connection open without a response."""
     await asyncio.sleep(10 * TIMEOUT_S)
 
 
-async def nonsense(writer: asyncio.StreamWriter) -> None:
-    """What is no HTTP."""
+async def not_http(writer: asyncio.StreamWriter) -> None:
+    """Send bytes that are not an HTTP response."""
     writer.write(b"\x00\x01\x02\r\n\r\n")
     await writer.drain()
     writer.close()
 
 
 @asynccontextmanager
-async def worker_of(reply: Reply) -> AsyncIterator[tuple[WorkloadClient, Recorder]]:
-    """A worker whose only node answers like this."""
+async def scripted_worker(respond: Responder) -> AsyncIterator[tuple[WorkloadClient, Recorder]]:
+    """Yield a workload client and its recorder. The client's only node handles each request with `respond`."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            while head := await reader.readuntil(b"\r\n\r\n"):
-                for line in head.split(b"\r\n"):
+            while headers := await reader.readuntil(b"\r\n\r\n"):
+                for line in headers.split(b"\r\n"):
                     name, _, value = line.partition(b":")
                     if name.lower() == b"content-length":
                         await reader.readexactly(int(value))
-                await reply(writer)
+                await respond(writer)
         except (OSError, EOFError, asyncio.IncompleteReadError):
             pass
         finally:
@@ -94,85 +94,96 @@ async def worker_of(reply: Reply) -> AsyncIterator[tuple[WorkloadClient, Recorde
         server.close()
 
 
-async def outcome_of_put(reply: Reply) -> Outcome:
-    """What is written down of a write that is answered so."""
-    async with worker_of(reply) as (worker, recorder):
+async def outcome_of_put(respond: Responder) -> Outcome:
+    """Send a write to a node that handles it with `respond`, and return the recorded outcome."""
+    async with scripted_worker(respond) as (worker, recorder):
         process = worker.process
-        told = await put(worker, "k", "1")
-        only = recorder.history().operations[0]
-        assert only.outcome is told.outcome
-        assert (worker.process != process) == (told.outcome is Outcome.UNKNOWN), "an open call's process is used up"
-        return told.outcome
+        result = await put(worker, "k", "1")
+        operation = recorder.history().operations[0]
+        assert operation.outcome is result.outcome
+        assert (worker.process != process) == (result.outcome is Outcome.UNKNOWN), (
+            "only an unknown outcome retires the id"
+        )
+        return result.outcome
 
 
 WRITTEN = {"key": "k", "version": "01", "consistency": "strong", "acks": 2, "replicas": 3}
 
 
 @pytest.mark.parametrize(
-    ("reply", "outcome"),
+    ("respond", "outcome"),
     [
-        pytest.param(answering(200, WRITTEN), Outcome.OK, id="ok"),
+        pytest.param(json_response(200, WRITTEN), Outcome.OK, id="ok"),
         pytest.param(problem(412, "version-mismatch", "not-applied", version="02"), Outcome.CONFLICT, id="conflict"),
-        pytest.param(problem(400, "bad-key", "not-applied"), Outcome.FAIL, id="refused"),
-        pytest.param(problem(503, "quorum-unavailable", "not-applied"), Outcome.FAIL, id="too-few"),
-        pytest.param(problem(507, "disk-full", "not-applied"), Outcome.FAIL, id="full"),
+        pytest.param(problem(400, "bad-key", "not-applied"), Outcome.FAIL, id="rejected"),
+        pytest.param(problem(503, "quorum-unavailable", "not-applied"), Outcome.FAIL, id="no-quorum"),
+        pytest.param(problem(507, "disk-full", "not-applied"), Outcome.FAIL, id="disk-full"),
         pytest.param(problem(504, "outcome-unknown", "unknown"), Outcome.UNKNOWN, id="unknown"),
         pytest.param(problem(503, "quorum-unavailable", "unknown"), Outcome.UNKNOWN, id="code-and-outcome-differ"),
         pytest.param(problem(500, "internal", "unknown"), Outcome.UNKNOWN, id="internal"),
-        pytest.param(problem(500, "internal", None), Outcome.UNKNOWN, id="internal-without-a-word"),
-        pytest.param(problem(503, "status-503", None), Outcome.UNKNOWN, id="a-proxy-says-503"),
-        pytest.param(problem(408, "status-408", None), Outcome.UNKNOWN, id="a-proxy-says-408"),
-        pytest.param(problem(412, "status-412", None), Outcome.UNKNOWN, id="a-proxy-says-412"),
-        pytest.param(answering(302, {}, Location="http://127.0.0.1:1/"), Outcome.UNKNOWN, id="redirected"),
-        pytest.param(answering(200, {"hello": "world"}), Outcome.UNKNOWN, id="strange"),
-        pytest.param(hang_up, Outcome.UNKNOWN, id="hangs-up"),
-        pytest.param(half_an_answer, Outcome.UNKNOWN, id="half-an-answer"),
+        pytest.param(problem(500, "internal", None), Outcome.UNKNOWN, id="internal-without-outcome"),
+        pytest.param(problem(503, "status-503", None), Outcome.UNKNOWN, id="proxy-503"),
+        pytest.param(problem(408, "status-408", None), Outcome.UNKNOWN, id="proxy-408"),
+        pytest.param(problem(412, "status-412", None), Outcome.UNKNOWN, id="proxy-412"),
+        pytest.param(json_response(302, {}, Location="/elsewhere"), Outcome.UNKNOWN, id="redirected"),
+        pytest.param(json_response(200, {"hello": "world"}), Outcome.UNKNOWN, id="unexpected-json"),
+        pytest.param(disconnect, Outcome.UNKNOWN, id="disconnect"),
+        pytest.param(truncated_response, Outcome.UNKNOWN, id="truncated"),
         pytest.param(silence, Outcome.UNKNOWN, id="silence"),
-        pytest.param(nonsense, Outcome.UNKNOWN, id="nonsense"),
+        pytest.param(not_http, Outcome.UNKNOWN, id="not-http"),
     ],
 )
-async def test_a_write_fails_only_where_it_is_proved(reply: Reply, outcome: Outcome) -> None:
-    assert await outcome_of_put(reply) is outcome
+async def test_write_is_recorded_as_failed_only_if_it_was_certainly_not_applied(
+    respond: Responder, outcome: Outcome
+) -> None:
+    assert await outcome_of_put(respond) is outcome
 
 
 @pytest.mark.parametrize(
-    "reply",
-    [problem(504, "timeout", "none"), problem(500, "internal", None), hang_up, half_an_answer, silence, nonsense],
-    ids=["timeout", "internal", "hangs-up", "half", "silence", "nonsense"],
+    "respond",
+    [
+        problem(504, "timeout", "none"),
+        problem(500, "internal", None),
+        disconnect,
+        truncated_response,
+        silence,
+        not_http,
+    ],
+    ids=["timeout", "internal", "disconnect", "truncated", "silence", "not-http"],
 )
-async def test_a_read_without_an_answer_fails_for_it_changes_nothing(reply: Reply) -> None:
-    async with worker_of(reply) as (worker, recorder):
+async def test_read_without_a_result_is_recorded_as_failed(respond: Responder) -> None:
+    async with scripted_worker(respond) as (worker, recorder):
         process = worker.process
-        told = await read(worker, "k")
-        assert told.outcome is Outcome.FAIL
+        result = await read(worker, "k")
+        assert result.outcome is Outcome.FAIL
         assert worker.process == process
         assert len(recorder.history()) == 1
 
 
-async def test_a_node_that_was_never_reached_did_nothing() -> None:
+async def test_write_to_an_unreachable_node_is_recorded_as_failed() -> None:
     journal = RunJournal(Recorder(time.monotonic))
-    with socket.socket() as deaf:  # the port is ours, and nobody listens there
-        deaf.bind(("127.0.0.1", 0))
-        node = f"http://127.0.0.1:{deaf.getsockname()[1]}"
+    with socket.socket() as unreachable:  # The port is bound but not listening, so it refuses connections.
+        unreachable.bind(("127.0.0.1", 0))
+        node = f"http://127.0.0.1:{unreachable.getsockname()[1]}"
         worker = WorkloadClient(journal, "register", [node], "n1", random.Random(1), TIMEOUT_S)
         async with worker.client:
-            told = await put(worker, "k", "1")
-    assert told.outcome is Outcome.FAIL
+            result = await put(worker, "k", "1")
+    assert result.outcome is Outcome.FAIL
     assert journal.timings[0].node == "n1"
 
 
-async def test_a_conflict_says_what_was_there() -> None:
-    async with worker_of(problem(412, "version-mismatch", "not-applied", version="0a")) as (worker, recorder):
+async def test_conflict_records_the_current_version() -> None:
+    async with scripted_worker(problem(412, "version-mismatch", "not-applied", version="0a")) as (worker, recorder):
         worker.memory["k"] = None
-        told = await worker.call(
+        result = await worker.call(
             OperationKind.CAS, "k", lambda: worker.client.compare_and_set("k", None, "2"), value="2"
         )
-        assert told.outcome is Outcome.CONFLICT
+        assert result.outcome is Outcome.CONFLICT
         assert recorder.history().operations[0].version == "0a"
 
 
-async def test_a_cancelled_call_is_unknown() -> None:
-    async with worker_of(silence) as (worker, recorder):
+async def test_cancelled_write_is_recorded_as_unknown() -> None:
+    async with scripted_worker(silence) as (worker, recorder):
         process = worker.process
         task = asyncio.ensure_future(put(worker, "k", "1"))
         await asyncio.sleep(0.05)
@@ -184,10 +195,10 @@ async def test_a_cancelled_call_is_unknown() -> None:
         assert worker.process != process
 
 
-async def test_what_was_seen_is_what_is_compared_with() -> None:
-    async with worker_of(answering(200, WRITTEN, ETag='"01"', **{"KV-Receipt": "n=3"})) as (worker, recorder):
+async def test_compare_and_set_expects_the_last_value_read() -> None:
+    async with scripted_worker(json_response(200, WRITTEN, ETag='"01"', **{"KV-Receipt": "n=3"})) as (worker, recorder):
         await read(worker, "k")
-        worker.rng.random = lambda: 0.99  # type: ignore[method-assign]  # it does not look again
+        worker.rng.random = lambda: 0.99  # type: ignore[method-assign]  # Skip the optional second read.
         await compare_and_set(worker, "k", "2")
         cas = recorder.history().operations[-1]
         assert cas.expected == json.dumps(WRITTEN)

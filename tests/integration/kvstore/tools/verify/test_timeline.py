@@ -1,4 +1,4 @@
-"""The page that a violation is drawn on, in a real browser."""
+"""Tests the HTML timeline on which `kvstore verify` shows a violation, in a real browser."""
 
 from __future__ import annotations
 
@@ -12,46 +12,46 @@ from typing import Any
 from kvstore.tools.verify.explain.timeline import render_timeline
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
-from tests.support.headless_browser import CHROMIUM, needs_chromium
+from tests.support.headless_browser import CHROMIUM, FLAGS, needs_chromium
 from tests.support.histories import begin, end, history, operation
 
-ATTACK = "</script><img src=x onerror=document.title='broken-in'>"
+HTML_INJECTION = "</script><img src=x onerror=document.title='broken-in'>"
 
 
-def violated() -> History:
+def history_with_violation() -> History:
     return history(
         *operation(1, "put", value="a"),
         begin(9, "put", value="slow"),
-        *operation(2, "put", value=ATTACK, node="n1"),
+        *operation(2, "put", value=HTML_INJECTION, node="n1"),
         begin(4, "weak-put", value="w"),
         *operation(3, "read", result_value="a"),
         end(9, "unknown", error="outcome-unknown"),
-        *operation(5, "cas", "k", "conflict", value="c", expected="z", result_value=ATTACK),
+        *operation(5, "cas", "k", "conflict", value="c", expected="z", result_value=HTML_INJECTION),
     )
 
 
-def page() -> str:
-    judged = violated()
-    return render_timeline(judged, judge(judged), "run.jsonl")
+def render_page() -> str:
+    recorded = history_with_violation()
+    return render_timeline(recorded, judge(recorded), "run.jsonl")
 
 
-def in_browser(script: str, tmp_path: Path, *flags: str) -> Any:
-    """What the script returns, run in the page once it is there."""
+def evaluate_in_browser(script: str, tmp_path: Path, *flags: str) -> Any:
+    """Load the timeline in Chromium, run the script in the page, and return the script's result."""
     file = tmp_path / "page.html"
     report = f"document.body.dataset.result = JSON.stringify((() => {{ {script} }})());"
-    file.write_text(page().replace("</body>", f"<script>{report}</script></body>"), "utf-8")
+    file.write_text(render_page().replace("</body>", f"<script>{report}</script></body>"), "utf-8")
     assert CHROMIUM is not None
-    headless = ("--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path / 'profile'}", "--dump-dom")
-    done = subprocess.run(
+    headless = (*FLAGS, "--no-sandbox", f"--user-data-dir={tmp_path / 'profile'}", "--dump-dom")
+    process = subprocess.run(
         [CHROMIUM, *headless, *flags, file.as_uri()], capture_output=True, check=True, text=True, timeout=100
     )
-    match = re.search(r'data-result="([^"]*)"', done.stdout)
-    assert match is not None, done.stderr
+    match = re.search(r'data-result="([^"]*)"', process.stdout)
+    assert match is not None, process.stderr
     return json.loads(unescape(match[1]))
 
 
-def test_the_page_loads_nothing_and_escapes_everything() -> None:
-    text = page()
+def test_page_loads_no_external_resources_and_escapes_values() -> None:
+    text = render_page()
 
     assert not re.findall(r"https?://|src=|@import|url\(", text.replace("\\u003cimg src=x", ""))
     assert "<img" not in text
@@ -59,8 +59,8 @@ def test_the_page_loads_nothing_and_escapes_everything() -> None:
 
 
 @needs_chromium
-def test_lanes_bars_and_the_few_that_can_t_be_ordered(tmp_path: Path) -> None:
-    told = in_browser(
+def test_page_shows_a_lane_per_process_and_numbers_the_conflicting_operations(tmp_path: Path) -> None:
+    result = evaluate_in_browser(
         """
         const text = selector => [...document.querySelectorAll(selector)].map(element => element.textContent);
         const boxes = [...document.querySelectorAll('.op')].map(op => op.getBoundingClientRect());
@@ -72,19 +72,19 @@ def test_lanes_bars_and_the_few_that_can_t_be_ordered(tmp_path: Path) -> None:
         tmp_path,
     )
 
-    assert told["title"] == "kvstore verify: violated"
-    assert told["lanes"] == [f"process {n}" for n in (1, 2, 3, 4, 9)]
-    assert [label[0] for label in told["shown"]] == ["1", "2", "3"]
-    assert told["shown"][2] == "3read → 'a'"
-    assert told["rows"] == ["1", "2", "3"]
-    assert len(told["open"]) == 2
-    assert told["narrow"] == 0
-    assert told["cut"] == 0
+    assert result["title"] == "kvstore verify: violated"
+    assert result["lanes"] == [f"process {n}" for n in (1, 2, 3, 4, 9)]
+    assert [label[0] for label in result["shown"]] == ["1", "2", "3"]
+    assert result["shown"][2] == "3read → 'a'"
+    assert result["rows"] == ["1", "2", "3"]
+    assert len(result["open"]) == 2
+    assert result["narrow"] == 0
+    assert result["cut"] == 0
 
 
 @needs_chromium
-def test_the_keyboard_goes_everywhere(tmp_path: Path) -> None:
-    told = in_browser(
+def test_operations_can_be_navigated_by_keyboard(tmp_path: Path) -> None:
+    result = evaluate_in_browser(
         """
         const first = document.querySelector('.op[tabindex="0"]'), seen = [];
         const at = () => seen.push([document.activeElement.textContent,
@@ -99,19 +99,19 @@ def test_the_keyboard_goes_everywhere(tmp_path: Path) -> None:
         tmp_path,
     )
 
-    labels = [label for label, _ in told["seen"]]
+    labels = [label for label, _ in result["seen"]]
     assert labels[0] == "1put 'a'"
     assert labels[2] == "3read → 'a'"
     assert labels[3].startswith("2put ")
     assert labels[5] == labels[0]
-    assert "Process 3 invoked read and got ok: 'a'" in told["seen"][2][1]
-    assert told["stops"] == 1
-    assert told["lit"] == 1
+    assert "Process 3 invoked read and got ok: 'a'" in result["seen"][2][1]
+    assert result["stops"] == 1
+    assert result["lit"] == 1
 
 
 @needs_chromium
-def test_views_can_be_changed(tmp_path: Path) -> None:
-    told = in_browser(
+def test_buttons_filter_the_operations_and_switch_to_a_time_axis(tmp_path: Path) -> None:
+    result = evaluate_in_browser(
         """
         const buttons = [...document.querySelectorAll('.choice button')];
         const click = name => buttons.find(button => button.textContent === name).click();
@@ -127,14 +127,14 @@ def test_views_can_be_changed(tmp_path: Path) -> None:
         tmp_path,
     )
 
-    assert told == {"before": 5, "only": 3, "after": 5, "moved": True}
+    assert result == {"before": 5, "only": 3, "after": 5, "moved": True}
 
 
 @needs_chromium
-def test_it_has_a_dark_side(tmp_path: Path) -> None:
+def test_page_follows_the_dark_color_scheme(tmp_path: Path) -> None:
     script = "return getComputedStyle(document.body).backgroundColor;"
 
-    light = in_browser(script, tmp_path)
-    dark = in_browser(script, tmp_path, "--blink-settings=preferredColorScheme=0")
+    light = evaluate_in_browser(script, tmp_path)
+    dark = evaluate_in_browser(script, tmp_path, "--blink-settings=preferredColorScheme=0")
 
     assert light != dark

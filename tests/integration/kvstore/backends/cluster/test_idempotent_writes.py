@@ -1,4 +1,4 @@
-"""Writes that bear an idempotency key, over nodes that misbehave: when they are sent again, and what ends the doubt."""
+"""Tests when a write with an idempotency key is retried, and which responses settle its unknown outcome."""
 
 from __future__ import annotations
 
@@ -22,29 +22,33 @@ from tests.support.scripted_node import (
     serve_nodes,
 )
 
-TAKES_NO_KEY = problem(400, "bad-parameter", parameter="idempotency")
+KEY_UNSUPPORTED = problem(400, "bad-parameter", parameter="idempotency")
+"""The response of an older node, which does not support idempotency keys."""
 
 
-@pytest.mark.parametrize("deed", [Disconnect(), UNKNOWN], ids=case_id)
-async def test_the_same_is_sent_until_there_is_a_verdict(deed: Action) -> None:
-    node = ScriptedNode(deed, TAKES_NO_KEY, UNAVAILABLE, WRITTEN)
+@pytest.mark.parametrize("action", [Disconnect(), UNKNOWN], ids=case_id)
+async def test_write_is_retried_with_the_same_key_until_its_outcome_is_known(action: Action) -> None:
+    node = ScriptedNode(action, KEY_UNSUPPORTED, UNAVAILABLE, WRITTEN)
     async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
         await client.put("k", "v", ttl=60)
-    sent = {(one.headers["Idempotency-Key"], one.query["idempotency"], one.query["ttl"]) for one in node.requests}
-    assert [terms for _, *terms in sent] == [["auto", "60s"]]
+    sent = {
+        (request.headers["Idempotency-Key"], request.query["idempotency"], request.query["ttl"])
+        for request in node.requests
+    }
+    assert [parameters for _, *parameters in sent] == [["auto", "60s"]]
 
 
-async def test_a_failed_condition_is_a_verdict_and_its_turn_is_handed_on() -> None:
+async def test_failed_condition_is_final_and_its_queue_ticket_is_sent_with_the_next_write() -> None:
     node = ScriptedNode(Disconnect(), problem(412, "version-mismatch", turn=7), WRITTEN)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.VersionMismatch):
             await client.put("k", "v", if_match="1")
         await client.put("k", "v", if_match="2")
-    assert [one.headers["KV-Turn"] for one in node.requests] == ["0", "0", "7"]
+    assert [request.headers["KV-Turn"] for request in node.requests] == ["0", "0", "7"]
 
 
 @pytest.mark.parametrize(
-    "later",
+    "rejection",
     [
         problem(503, "overloaded", headers={"Retry-After": "60"}),
         problem(400, "bad-fence"),
@@ -52,17 +56,19 @@ async def test_a_failed_condition_is_a_verdict_and_its_turn_is_handed_on() -> No
     ],
     ids=case_id,
 )
-async def test_no_other_refusal_ends_the_doubt(later: Action) -> None:
-    node = ScriptedNode(Disconnect(), later)
+async def test_rejected_retry_leaves_the_outcome_unknown(rejection: Action) -> None:
+    node = ScriptedNode(Disconnect(), rejection)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
             await client.incr("k")
     assert caught.value.idempotency_key == node.requests[0].headers["Idempotency-Key"]
 
 
-async def test_a_node_that_takes_no_key_gets_plain_writes_once_each(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_without_idempotency_support_gets_each_write_once_without_a_key(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(attempts, "KEYLESS_S", 600)
-    node = ScriptedNode(TAKES_NO_KEY, WRITTEN, Disconnect(), TAKES_NO_KEY)
+    node = ScriptedNode(KEY_UNSUPPORTED, WRITTEN, Disconnect(), KEY_UNSUPPORTED)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         await client.put("k", "v")
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
@@ -70,7 +76,7 @@ async def test_a_node_that_takes_no_key_gets_plain_writes_once_each(monkeypatch:
         with pytest.raises(kvstore.BadRequest):
             await client.put("k", "v", idempotency_key="mine")
     assert caught.value.idempotency_key is None
-    assert [one.query.get("idempotency") for one in node.requests] == ["auto", None, None, "required"]
+    assert [request.query.get("idempotency") for request in node.requests] == ["auto", None, None, "required"]
 
 
 @pytest.mark.parametrize(
@@ -80,7 +86,7 @@ async def test_a_node_that_takes_no_key_gets_plain_writes_once_each(monkeypatch:
         problem(504, "outcome-unknown", "unknown", {"Idempotent-Replayed": "true"}),
     ],
 )
-async def test_what_stays_unknown_is_not_asked_again(last: Action) -> None:
+async def test_permanently_unknown_outcome_is_not_retried(last: Action) -> None:
     node = ScriptedNode(Disconnect(), last)
     async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
@@ -88,25 +94,25 @@ async def test_what_stays_unknown_is_not_asked_again(last: Action) -> None:
     assert (len(node.requests), caught.value.idempotency_key) == (2, None)
 
 
-async def test_an_older_node_gets_the_callers_key_of_a_batch_once() -> None:
-    node = ScriptedNode(TAKES_NO_KEY, Disconnect())
+async def test_batch_with_the_callers_key_is_sent_to_an_older_node_only_once() -> None:
+    node = ScriptedNode(KEY_UNSUPPORTED, Disconnect())
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.OutcomeUnknown):
             await client.batch([kvstore.Delete("k")], idempotency_key="mine")
-    sent = [(one.query.get("idempotency"), one.headers["Idempotency-Key"]) for one in node.requests]
+    sent = [(request.query.get("idempotency"), request.headers["Idempotency-Key"]) for request in node.requests]
     assert sent == [("required", "mine"), (None, "mine")]
 
 
-async def test_a_lock_that_may_be_held_by_a_lost_try_is_not_called_anothers() -> None:
+async def test_lock_held_after_a_lost_acquire_response_is_an_unknown_outcome() -> None:
     node = ScriptedNode(Disconnect(), problem(410, "lock-lost"), problem(409, "lock-held"))
     async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
         with pytest.raises(kvstore.OutcomeUnknown):
             await client.lock("l", wait=0).acquire()
-    first, given_back, second = (one.headers for one in node.requests)
-    assert first["KV-New-Token"] == given_back["KV-Lock-Token"] != second["KV-New-Token"]
+    first, release, second = (request.headers for request in node.requests)
+    assert first["KV-New-Token"] == release["KV-Lock-Token"] != second["KV-New-Token"]
 
 
-async def test_a_repetition_that_is_refused_leaves_the_first_call_unknown() -> None:
+async def test_rejected_manual_retry_leaves_the_outcome_of_the_first_call_unknown() -> None:
     node = ScriptedNode(problem(422, "idempotency-key-reused"), UNAVAILABLE)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.BadRequest):
@@ -116,27 +122,27 @@ async def test_a_repetition_that_is_refused_leaves_the_first_call_unknown() -> N
     assert caught.value.idempotency_key == "kv-auto-1"
 
 
-async def test_a_write_is_sent_again_with_the_token_that_its_key_belongs_to(tmp_path: Path) -> None:
-    def renew(_: object) -> Action:
+async def test_retry_uses_the_access_token_of_the_first_attempt(tmp_path: Path) -> None:
+    def rotate_token(_: object) -> Action:
         file.write_text("n" * 33)
         return Disconnect()
 
     (file := tmp_path / "token").write_text("o" * 32)
-    node = ScriptedNode(renew, WRITTEN)
+    node = ScriptedNode(rotate_token, WRITTEN)
     async with serve_nodes(node) as urls, kvstore.connect(urls, token_file=file, timeout=30) as client:
         await client.put("k", "v")
         await client.put("k", "v")
-    assert [one.headers["Authorization"][-1] for one in node.requests] == ["o", "o", "n"]
+    assert [request.headers["Authorization"][-1] for request in node.requests] == ["o", "o", "n"]
 
 
-async def test_a_batch_runs_once_and_so_has_all_of_its_time() -> None:
+async def test_first_attempt_of_a_batch_gets_most_of_the_deadline() -> None:
     node = ScriptedNode(Respond(200, {"results": [UNAVAILABLE.body]}, {"KV-Receipt": "n=3"}))
     async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=60) as client:
         await client.batch([kvstore.Delete("k")])
     assert parse_duration(node.requests[0].query["timeout"]) > 45
 
 
-async def test_a_weak_write_bears_none() -> None:
+async def test_weak_write_has_no_idempotency_key() -> None:
     node = ScriptedNode(WRITTEN)
     async with serve_nodes(node) as urls, kvstore.connect(urls, consistency="weak") as client:
         await client.put("k", "v")

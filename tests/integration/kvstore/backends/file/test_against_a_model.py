@@ -1,4 +1,4 @@
-"""Random operations give what a dictionary gives, through two clients of one file and over reopening."""
+"""Random operations on a file give the same results as on a dictionary, across two clients and reopening."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ STEPS = st.one_of(
     st.tuples(st.just("put"), KEYS, VALUES, TTLS),
     st.tuples(st.just("delete"), KEYS),
     st.tuples(st.just("create"), KEYS, VALUES),
-    st.tuples(st.just("over"), KEYS, VALUES, st.booleans()),
-    st.tuples(st.just("swap"), KEYS, VALUES, VALUES),
+    st.tuples(st.just("put_if_match"), KEYS, VALUES, st.booleans()),
+    st.tuples(st.just("compare_and_set"), KEYS, VALUES, VALUES),
     st.tuples(st.just("get"), KEYS),
     st.tuples(st.just("list"), st.sampled_from(["", "a", "a/", "ä", "zz"]), st.integers(1, 4)),
     st.tuples(st.just("batch"), st.lists(st.tuples(KEYS, st.none() | VALUES), max_size=4)),
@@ -35,45 +35,45 @@ STEPS = st.one_of(
 
 
 class Model:
-    """What there should be: key -> (value, when it is over)."""
+    """The expected content of the file. It maps each key to its value and its expiry time."""
 
     def __init__(self) -> None:
-        self.held: dict[str, tuple[bytes, int | None]] = {}
+        self.entries: dict[str, tuple[bytes, int | None]] = {}
         self.now_s = 0
 
     def get(self, key: str) -> bytes | None:
-        value, ends_s = self.held.get(key, (None, None))
-        return None if ends_s is not None and ends_s <= self.now_s else value
+        value, expires_s = self.entries.get(key, (None, None))
+        return None if expires_s is not None and expires_s <= self.now_s else value
 
     def put(self, key: str, value: bytes | None, ttl: int | None = None) -> None:
-        self.held.pop(key, None)
+        self.entries.pop(key, None)
         if value is not None:
-            self.held[key] = value, None if ttl is None else self.now_s + ttl
+            self.entries[key] = value, None if ttl is None else self.now_s + ttl
 
     def keys(self, prefix: str) -> list[str]:
         return sorted(
-            (key for key in self.held if key.startswith(prefix) and self.get(key) is not None), key=str.encode
+            (key for key in self.entries if key.startswith(prefix) and self.get(key) is not None), key=str.encode
         )
 
 
 @settings(max_examples=40)
 @given(st.lists(st.tuples(st.booleans(), STEPS), min_size=1, max_size=25))
-def test_the_same_operations_give_the_same_results(steps: list[tuple[bool, tuple[Any, ...]]]) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        asyncio.run(compare(Path(folder) / "app.db", steps))
+def test_random_operations_match_a_dictionary(steps: list[tuple[bool, tuple[Any, ...]]]) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        asyncio.run(compare_with_model(Path(directory) / "app.db", steps))
 
 
-async def compare(path: Path, steps: list[tuple[bool, tuple[Any, ...]]]) -> None:
+async def compare_with_model(path: Path, steps: list[tuple[bool, tuple[Any, ...]]]) -> None:
     model = Model()
     clock = ShiftedClock()
     frozen_ms = clock.wall_ms()
     clock.wall_ms = lambda: frozen_ms + clock.wall_shift_ms  # type: ignore[method-assign]
     clients = [AsyncClient(FileStore(path, clock=clock)) for _ in range(2)]
     last_version = ""
-    for is_second, (what, *details) in steps:
+    for is_second, (operation, *arguments) in steps:
         client = clients[is_second]
         version = None
-        match what, details:
+        match operation, arguments:
             case "put", [key, value, ttl]:
                 version = (await client.put(key, value, ttl=ttl)).version
                 model.put(key, value, ttl)
@@ -82,19 +82,21 @@ async def compare(path: Path, steps: list[tuple[bool, tuple[Any, ...]]]) -> None
                 model.put(key, None)
             case "create", [key, value]:
                 is_free = model.get(key) is None
-                assert (await holds(client.put(key, value, create=True), kvstore.Exists)) == is_free
+                assert (await succeeds(client.put(key, value, create=True), kvstore.Exists)) == is_free
                 if is_free:
                     model.put(key, value)
-            case "over", [key, value, is_current]:
+            case "put_if_match", [key, value, is_current]:
                 found = await client.get(key)
                 version_given = found.version if found and is_current else "0" * 15 + "1"
-                written = await holds(client.put(key, value, if_match=version_given), kvstore.VersionMismatch)
+                written = await succeeds(client.put(key, value, if_match=version_given), kvstore.VersionMismatch)
                 assert written == (found is not None and is_current)
                 if written:
                     model.put(key, value)
-            case "swap", [key, expected, value]:
+            case "compare_and_set", [key, expected, value]:
                 is_equal = model.get(key) == expected
-                assert (await holds(client.compare_and_set(key, expected, value), kvstore.VersionMismatch)) == is_equal
+                assert (
+                    await succeeds(client.compare_and_set(key, expected, value), kvstore.VersionMismatch)
+                ) == is_equal
                 if is_equal:
                     model.put(key, value)
             case "get", [key]:
@@ -125,9 +127,9 @@ async def compare(path: Path, steps: list[tuple[bool, tuple[Any, ...]]]) -> None
         await client.close()
 
 
-async def holds(write: Awaitable[object], refusal: type[kvstore.KvstoreError]) -> bool:
+async def succeeds(write: Awaitable[object], error_class: type[kvstore.KvstoreError]) -> bool:
     try:
         await write
-    except refusal:
+    except error_class:
         return False
     return True

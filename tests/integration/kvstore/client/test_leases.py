@@ -1,4 +1,4 @@
-"""Locks and leases in virtual time: when a lock counts as held, when it is renewed, how a body ends that lost it."""
+"""Tests in virtual time when a lock counts as held, when its lease is renewed, and what happens if it is lost."""
 
 from __future__ import annotations
 
@@ -21,81 +21,83 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-class LockStore:
-    """The lock operations of a store, as a test wants them to go."""
+class FakeLockStore:
+    """A backend whose lock operations a test controls. It records every call."""
 
     timeout_s = 5.0
 
     def __init__(self) -> None:
-        self.waits_s = 0.0
-        """How long an acquire waits before it is granted."""
+        self.acquire_delay_s = 0.0
+        """How long acquire() waits before it grants the lock."""
         self.on_renew: Callable[[], Awaitable[None]] | None = None
         self.release_error: KvstoreError | None = None
-        self.told: list[tuple[str, float]] = []
-        """What was asked, and when."""
+        self.calls: list[tuple[str, float]] = []
+        """The name and the time of each call."""
 
     async def open(self) -> None:
         pass
 
     async def close(self) -> None:
-        self._note("close")
+        self._record("close")
 
     async def acquire(self, name: str, *, owner: str, ttl_s: float, **_: Any) -> LockLease:
-        self._note("acquire")
-        await asyncio.sleep(self.waits_s)
+        self._record("acquire")
+        await asyncio.sleep(self.acquire_delay_s)
         return LockLease(name, owner, "secret", 7, ttl_s)
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        self._note("renew")
+        self._record("renew")
         if self.on_renew is not None:
             await self.on_renew()
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        self._note("release")
+        self._record("release")
         if self.release_error is not None:
             raise self.release_error
 
-    async def write(self, what: Put, _: Any) -> None:
-        assert what.fence is not None
-        self._note(f"put under {what.fence.fence}")
+    async def write(self, put: Put, _: Any) -> None:
+        assert put.fence is not None
+        self._record(f"put under {put.fence.fence}")
 
     async def lock_info(self, name: str, **_: Any) -> LockInfo:
         return LockInfo(name, "somebody", 9, TTL_S, None, 0)
 
-    def times(self, what: str) -> list[float]:
-        """When that was asked."""
-        return [round(at, 3) for told, at in self.told if told == what]
+    def times(self, operation: str) -> list[float]:
+        """Return the times at which the operation was called."""
+        return [round(at, 3) for name, at in self.calls if name == operation]
 
-    def _note(self, what: str) -> None:
-        self.told.append((what, now()))
-
-
-@pytest.fixture
-def store() -> LockStore:
-    return LockStore()
+    def _record(self, operation: str) -> None:
+        self.calls.append((operation, now()))
 
 
 @pytest.fixture
-async def client(store: LockStore) -> AsyncClient:
+def store() -> FakeLockStore:
+    return FakeLockStore()
+
+
+@pytest.fixture
+async def client(store: FakeLockStore) -> AsyncClient:
     return AsyncClient(store, clock=asyncio.get_running_loop().time)  # type: ignore[arg-type]
 
 
-async def refused() -> None:
-    raise LockLost("another has it.")
+async def raise_lock_lost() -> None:
+    raise LockLost("Another client holds the lock.")
 
 
-async def unreachable() -> None:
-    raise Unavailable("not now.")
+async def raise_unavailable() -> None:
+    raise Unavailable("Quorum unavailable.")
 
 
-async def silent() -> None:
+async def hang() -> None:
     await asyncio.Event().wait()
 
 
-# -- the lease -----------------------------------------------------------------------------------------------------
+# -- leases --------------------------------------------------------------------------------------------------------
 
 
-async def test_it_is_renewed_every_third_of_its_lease_and_given_back(store: LockStore, client: AsyncClient) -> None:
+async def test_lease_is_renewed_every_third_of_its_ttl_until_the_release(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
     async with client.lock("l", ttl=TTL_S) as lock:
         await asyncio.sleep(10)
         assert lock.is_held
@@ -104,12 +106,12 @@ async def test_it_is_renewed_every_third_of_its_lease_and_given_back(store: Lock
     assert store.times("renew") == [3, 6, 9]
     assert store.times("release") == [10]
     await asyncio.sleep(10)
-    assert len(store.told) == 5, "nothing goes on afterwards"
+    assert len(store.calls) == 5, "no request may follow the release"
 
 
-async def test_a_lease_counts_from_when_it_was_asked_for(store: LockStore, client: AsyncClient) -> None:
-    store.waits_s = 2
-    store.on_renew = silent
+async def test_lease_counts_from_when_the_acquire_was_sent(store: FakeLockStore, client: AsyncClient) -> None:
+    store.acquire_delay_s = 2
+    store.on_renew = hang
     lock = client.lock("l", ttl=TTL_S)
     await lock.acquire()
     assert now() == 2
@@ -119,12 +121,12 @@ async def test_a_lease_counts_from_when_it_was_asked_for(store: LockStore, clien
     assert not lock.is_held
 
 
-async def test_a_renewed_lease_counts_from_when_the_renewal_was_sent(store: LockStore, client: AsyncClient) -> None:
-    async def slow_then_silent() -> None:
-        store.on_renew = silent
+async def test_renewed_lease_counts_from_when_the_renewal_was_sent(store: FakeLockStore, client: AsyncClient) -> None:
+    async def respond_slowly_then_hang() -> None:
+        store.on_renew = hang
         await asyncio.sleep(2)
 
-    store.on_renew = slow_then_silent
+    store.on_renew = respond_slowly_then_hang
     with pytest.raises(LockLost):
         async with client.lock("l", ttl=TTL_S):
             await asyncio.sleep(100)
@@ -132,8 +134,10 @@ async def test_a_renewed_lease_counts_from_when_the_renewal_was_sent(store: Lock
     assert now() == 3 + TTL_S
 
 
-async def test_who_had_to_wait_renews_before_the_body_begins(store: LockStore, client: AsyncClient) -> None:
-    store.waits_s = 60
+async def test_lease_is_renewed_before_the_block_starts_after_a_long_wait(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
+    store.acquire_delay_s = 60
     async with client.lock("l", ttl=TTL_S) as lock:
         assert store.times("renew") == [60]
         assert lock.is_held
@@ -141,22 +145,24 @@ async def test_who_had_to_wait_renews_before_the_body_begins(store: LockStore, c
     assert store.times("renew") == [60, 63]
 
 
-async def test_who_waited_and_was_passed_over_meanwhile_never_begins(store: LockStore, client: AsyncClient) -> None:
-    store.waits_s = 60
-    store.on_renew = refused
+async def test_block_does_not_start_if_the_grant_was_lost_during_the_wait(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
+    store.acquire_delay_s = 60
+    store.on_renew = raise_lock_lost
     lock = client.lock("l", ttl=TTL_S)
     with pytest.raises(LockLost):
         async with lock:
-            pytest.fail("the body ran without the lock")
+            pytest.fail("the block ran without the lock")
     assert not lock.is_held
     assert store.times("release") == []
 
 
-async def test_a_waiter_confirms_its_grant_after_an_outage_or_releases_it_when_the_wait_ends(
-    store: LockStore, client: AsyncClient
+async def test_waiter_confirms_its_grant_after_an_outage_or_releases_it_when_the_wait_ends(
+    store: FakeLockStore, client: AsyncClient
 ) -> None:
-    store.waits_s = 60
-    store.on_renew = unreachable
+    store.acquire_delay_s = 60
+    store.on_renew = raise_unavailable
     with pytest.raises(Unavailable):
         await client.lock("l", ttl=TTL_S, wait=70).acquire()
     assert store.times("release") == [pytest.approx(70, abs=0.5)]
@@ -166,70 +172,72 @@ async def test_a_waiter_confirms_its_grant_after_an_outage_or_releases_it_when_t
         assert (len(store.times("acquire")), len(store.times("release"))) == (2, 1)
 
 
-async def test_a_standby_whose_grants_expired_unused_waits_again(store: LockStore, client: AsyncClient) -> None:
-    store.waits_s = 86_400
-    store.on_renew = refused
+async def test_standby_waits_again_if_its_grant_expired_unused(store: FakeLockStore, client: AsyncClient) -> None:
+    store.acquire_delay_s = 86_400
+    store.on_renew = raise_lock_lost
     asyncio.get_running_loop().call_later(99.5 * 86_400, setattr, store, "on_renew", None)
     async with client.election("e", ttl=TTL_S):
         assert now() == 100 * 86_400
 
 
-async def test_a_renewal_that_fails_is_tried_again_until_the_lease_is_over(
-    store: LockStore, client: AsyncClient
-) -> None:
-    store.on_renew = unreachable
+async def test_failed_renewal_is_retried_until_the_lease_expires(store: FakeLockStore, client: AsyncClient) -> None:
+    store.on_renew = raise_unavailable
     lock = client.lock("l", ttl=TTL_S)
     await lock.acquire()
     await asyncio.sleep(6)
     store.on_renew = None
     await asyncio.sleep(TTL_S)
-    assert lock.is_held, "a later try came in time"
-    store.on_renew = unreachable
+    assert lock.is_held, "a retry must have renewed the lease in time"
+    store.on_renew = raise_unavailable
     await asyncio.sleep(2 * TTL_S)
     assert not lock.is_held
     with pytest.raises(LockLost, match="expired before it could be renewed"):
         lock.check()
 
 
-async def test_a_renewal_that_nobody_answers_does_not_keep_it_held(store: LockStore, client: AsyncClient) -> None:
-    store.on_renew = silent
+async def test_lock_is_lost_at_the_end_of_the_lease_if_a_renewal_hangs(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
+    store.on_renew = hang
     with pytest.raises(LockLost):
         async with client.lock("l", ttl=TTL_S):
             await asyncio.sleep(100)
     assert now() == TTL_S
 
 
-async def test_a_failed_renewal_says_nothing_of_the_lease(store: LockStore, client: AsyncClient) -> None:
+async def test_manual_renewal_loses_the_lock_only_if_the_store_reports_it_lost(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
     lock = client.lock("l", ttl=TTL_S)
     await lock.acquire()
-    store.on_renew = unreachable
+    store.on_renew = raise_unavailable
     with pytest.raises(Unavailable):
         await lock.renew()
     assert lock.is_held
-    store.on_renew = refused
-    with pytest.raises(LockLost, match="another has it"):
+    store.on_renew = raise_lock_lost
+    with pytest.raises(LockLost, match="Another client holds the lock"):
         await lock.renew()
     assert not lock.is_held
 
 
-async def test_fenced_calls_of_a_lost_lock_are_not_even_sent(store: LockStore, client: AsyncClient) -> None:
+async def test_fenced_call_with_a_lost_lock_is_not_sent(store: FakeLockStore, client: AsyncClient) -> None:
     lock = client.lock("l", ttl=TTL_S)
     with pytest.raises(LockLost):
         await client.put("k", "v", fence=lock)
     await lock.acquire()
     await client.put("k", "v", fence=lock)
-    store.on_renew = refused
+    store.on_renew = raise_lock_lost
     await asyncio.sleep(4)
     with pytest.raises(LockLost):
         await client.put("k", "v", fence=lock)
-    assert [what for what, _ in store.told if what.startswith("put")] == ["put under 7"]
+    assert [operation for operation, _ in store.calls if operation.startswith("put")] == ["put under 7"]
 
 
-# -- the body ------------------------------------------------------------------------------------------------------
+# -- the `async with` block ----------------------------------------------------------------------------------------
 
 
-async def test_a_body_that_lost_its_lock_is_cancelled(store: LockStore, client: AsyncClient) -> None:
-    store.on_renew = refused
+async def test_block_is_cancelled_when_the_lock_is_lost(store: FakeLockStore, client: AsyncClient) -> None:
+    store.on_renew = raise_lock_lost
     ended: list[float] = []
 
     async def work() -> None:
@@ -239,17 +247,19 @@ async def test_a_body_that_lost_its_lock_is_cancelled(store: LockStore, client: 
             finally:
                 ended.append(now())
 
-    with pytest.raises(LockLost, match="another has it"):
+    with pytest.raises(LockLost, match="Another client holds the lock"):
         await work()
     assert ended == [3]
     assert store.times("release") == []
     await asyncio.sleep(0)
     task = asyncio.current_task()
     assert task is not None
-    assert task.cancelling() == 0, "what comes behind it is not cancelled"
+    assert task.cancelling() == 0, "the code after the block must not be cancelled"
 
 
-async def test_a_cancellation_from_outside_stays_one(store: LockStore, client: AsyncClient) -> None:
+async def test_external_cancellation_propagates_and_releases_the_lock(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
     entered = asyncio.Event()
 
     async def work() -> None:
@@ -262,13 +272,15 @@ async def test_a_cancellation_from_outside_stays_one(store: LockStore, client: A
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert store.times("release") == [0], "it is given back all the same"
+    assert store.times("release") == [0], "the lock must still be released"
 
 
-async def test_when_both_cancel_the_one_from_outside_counts(store: LockStore, client: AsyncClient) -> None:
+async def test_external_cancellation_takes_precedence_over_a_lost_lock(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
     async def refuse_and_cancel() -> None:
         task.cancel()
-        raise LockLost("another has it.")
+        raise LockLost("Another client holds the lock.")
 
     async def work() -> None:
         async with client.lock("l", ttl=TTL_S):
@@ -280,7 +292,7 @@ async def test_when_both_cancel_the_one_from_outside_counts(store: LockStore, cl
         await task
 
 
-async def test_a_timeout_around_it_and_within_it_work_as_ever(store: LockStore, client: AsyncClient) -> None:
+async def test_asyncio_timeouts_work_around_and_inside_the_block(store: FakeLockStore, client: AsyncClient) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1), client.lock("l", ttl=TTL_S):
             await asyncio.sleep(100)
@@ -288,14 +300,16 @@ async def test_a_timeout_around_it_and_within_it_work_as_ever(store: LockStore, 
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(1):
                 await asyncio.sleep(100)
-    store.on_renew = refused
+    store.on_renew = raise_lock_lost
     with pytest.raises(LockLost):
         async with asyncio.timeout(50), client.lock("l", ttl=TTL_S), asyncio.timeout(40):
             await asyncio.sleep(100)
 
 
-async def test_two_locks_that_are_lost_at_once_end_one_body(store: LockStore, client: AsyncClient) -> None:
-    store.on_renew = refused
+async def test_losing_two_nested_locks_at_once_leaves_no_pending_cancellation(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
+    store.on_renew = raise_lock_lost
     with pytest.raises(LockLost):
         async with client.lock("outer", ttl=TTL_S), client.lock("inner", ttl=TTL_S):
             await asyncio.sleep(100)
@@ -305,8 +319,10 @@ async def test_two_locks_that_are_lost_at_once_end_one_body(store: LockStore, cl
     assert task.cancelling() == 0
 
 
-async def test_a_group_of_tasks_in_the_body_is_cancelled_with_it(store: LockStore, client: AsyncClient) -> None:
-    store.on_renew = refused
+async def test_task_group_in_the_block_is_cancelled_when_the_lock_is_lost(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
+    store.on_renew = raise_lock_lost
     ended: list[int] = []
 
     async def worker(number: int) -> None:
@@ -325,14 +341,14 @@ async def test_a_group_of_tasks_in_the_body_is_cancelled_with_it(store: LockStor
     assert sorted(ended) == [1, 2]
 
 
-async def test_a_body_that_ends_in_the_moment_of_the_loss_leaves_no_cancellation_behind(
-    store: LockStore, client: AsyncClient
+async def test_block_that_ends_as_the_lock_is_lost_leaves_no_pending_cancellation(
+    store: FakeLockStore, client: AsyncClient
 ) -> None:
     is_lost = asyncio.get_running_loop().create_future()
 
     async def refuse() -> None:
-        is_lost.set_result(None)  # the body goes on in the same turn of the loop in which it is cancelled
-        raise LockLost("another has it.")
+        is_lost.set_result(None)  # The block resumes in the event loop iteration in which it is cancelled.
+        raise LockLost("Another client holds the lock.")
 
     store.on_renew = refuse
     with pytest.raises(LockLost):
@@ -341,8 +357,10 @@ async def test_a_body_that_ends_in_the_moment_of_the_loss_leaves_no_cancellation
     await asyncio.sleep(1)
 
 
-async def test_a_body_that_ignores_its_cancellation_is_told_at_its_end(store: LockStore, client: AsyncClient) -> None:
-    store.on_renew = refused
+async def test_block_that_suppresses_its_cancellation_still_raises_lock_lost(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
+    store.on_renew = raise_lock_lost
 
     async def work() -> None:
         async with client.lock("l", ttl=TTL_S):
@@ -354,7 +372,9 @@ async def test_a_body_that_ignores_its_cancellation_is_told_at_its_end(store: Lo
     await asyncio.sleep(1)
 
 
-async def test_an_error_of_the_body_is_raised_and_told_of_the_loss(store: LockStore, client: AsyncClient) -> None:
+async def test_exception_of_the_block_propagates_with_a_note_if_the_lock_was_lost(
+    store: FakeLockStore, client: AsyncClient
+) -> None:
     async def work() -> None:
         async with client.lock("l", ttl=TTL_S):
             try:
@@ -362,7 +382,7 @@ async def test_an_error_of_the_body_is_raised_and_told_of_the_loss(store: LockSt
             finally:
                 raise ValueError("mine")
 
-    store.on_renew = refused
+    store.on_renew = raise_lock_lost
     with pytest.raises(ValueError, match="mine") as caught:
         await work()
     assert "no longer held" in caught.value.__notes__[0]
@@ -374,14 +394,14 @@ async def test_an_error_of_the_body_is_raised_and_told_of_the_loss(store: LockSt
     assert not hasattr(caught.value, "__notes__")
 
 
-async def test_a_body_that_blocked_the_loop_for_longer_than_the_lease_has_lost_it(store: LockStore) -> None:
-    behind = 0.0
-    client = AsyncClient(store, clock=lambda: now() + behind)  # type: ignore[arg-type]
+async def test_lock_is_lost_if_the_process_was_suspended_for_longer_than_the_lease(store: FakeLockStore) -> None:
+    suspended_s = 0.0
+    client = AsyncClient(store, clock=lambda: now() + suspended_s)  # type: ignore[arg-type]
 
     async def work() -> None:
-        nonlocal behind
+        nonlocal suspended_s
         async with client.lock("l", ttl=TTL_S) as lock:
-            behind = 2 * TTL_S  # as if the process had been stopped, and went on
+            suspended_s = 2 * TTL_S  # Simulate a process that was suspended and has resumed.
             assert not lock.is_held
             with pytest.raises(LockLost):
                 await client.put("k", "v", fence=lock)
@@ -392,8 +412,8 @@ async def test_a_body_that_blocked_the_loop_for_longer_than_the_lease_has_lost_i
 
 
 @pytest.mark.parametrize("error", [OutcomeUnknown("lost"), Unavailable("not now"), kvstore.NoNodeReachable("nobody")])
-async def test_a_release_that_fails_for_now_spoils_no_body(
-    store: LockStore, client: AsyncClient, error: KvstoreError, caplog: pytest.LogCaptureFixture
+async def test_temporary_release_error_is_logged_by_the_block_and_raised_by_release(
+    store: FakeLockStore, client: AsyncClient, error: KvstoreError, caplog: pytest.LogCaptureFixture
 ) -> None:
     store.release_error = error
     async with client.lock("l", ttl=TTL_S):
@@ -405,16 +425,16 @@ async def test_a_release_that_fails_for_now_spoils_no_body(
         await lock.release()
 
 
-async def test_a_lock_that_turns_out_to_be_lost_when_it_is_given_back_spoils_the_body(
-    store: LockStore, client: AsyncClient
+async def test_block_raises_lock_lost_if_the_release_finds_the_lock_lost(
+    store: FakeLockStore, client: AsyncClient
 ) -> None:
-    store.release_error = LockLost("it was another's.")
+    store.release_error = LockLost("Another client holds the lock.")
     with pytest.raises(LockLost):
         async with client.lock("l", ttl=TTL_S):
             pass
 
 
-async def test_one_object_holds_once_at_a_time_and_may_be_used_again(store: LockStore, client: AsyncClient) -> None:
+async def test_lock_object_is_reusable_but_not_reentrant(store: FakeLockStore, client: AsyncClient) -> None:
     lock = client.lock("l", ttl=TTL_S)
     with pytest.raises(RuntimeError, match="not held"):
         await lock.release()
@@ -425,13 +445,13 @@ async def test_one_object_holds_once_at_a_time_and_may_be_used_again(store: Lock
     assert len(store.times("release")) == 2
 
 
-async def test_a_body_may_give_it_back_itself(store: LockStore, client: AsyncClient) -> None:
+async def test_lock_may_be_released_inside_its_block(store: FakeLockStore, client: AsyncClient) -> None:
     async with client.lock("l", ttl=TTL_S) as lock:
         await lock.release()
     assert len(store.times("release")) == 1
 
 
-async def test_a_client_that_is_closed_renews_no_longer(store: LockStore, client: AsyncClient) -> None:
+async def test_closed_client_stops_renewing(store: FakeLockStore, client: AsyncClient) -> None:
     lock = client.lock("l", ttl=TTL_S)
     await lock.acquire()
     await client.close()
@@ -442,7 +462,7 @@ async def test_a_client_that_is_closed_renews_no_longer(store: LockStore, client
         await client.lock_info("l")
 
 
-async def test_an_election_is_the_lock_of_its_name(store: LockStore, client: AsyncClient) -> None:
+async def test_election_uses_the_lock_of_the_same_name(store: FakeLockStore, client: AsyncClient) -> None:
     election = client.election("e", candidate="c1", ttl=TTL_S)
     assert (election.candidate, election.is_leader) == ("c1", False)
     async with election:

@@ -1,0 +1,118 @@
+"""Tests how the cluster backend encodes calls as HTTP requests, and decodes the responses."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+
+import pytest
+
+import kvstore
+from tests.support.scripted_node import (
+    VALUE,
+    WRITTEN,
+    Respond,
+    ScriptedNode,
+    problem,
+    serve_nodes,
+)
+
+
+async def test_batch_encodes_its_operations_and_returns_errors_as_results() -> None:
+    results = [
+        {"status": 200, "key": "a", "version": "5", "acks": 2},
+        {"status": 412, "code": "exists", "detail": "The key exists.", "outcome": "not-applied", "version": "3"},
+        {"status": 200, "key": "c", "version": "4", "acks": 1, "content_type": "x/y", "value_base64": "AP8="},
+        {"status": 504, "code": "outcome-unknown", "detail": "Outcome unknown.", "outcome": "unknown"},
+        {"status": 504, "code": "timeout", "detail": "Timeout.", "outcome": "none"},
+    ]
+    node = ScriptedNode(Respond(200, {"results": results}, {"KV-Receipt": 'consistency=strong, n=3, coordinator="n1"'}))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        put, exists, got, unknown, failed = await client.batch(
+            [
+                kvstore.Put("a", "text", ttl=1.5, content_type="t/t", fence=kvstore.Fence("a=b", 4)),
+                kvstore.Put("b", b"\x00\xff", create=True),
+                kvstore.Get("c"),
+                kvstore.Delete("d", if_match="7"),
+                kvstore.Get("e"),
+            ],
+            w="all",
+        )
+        operations = node.requests[0].json()["operations"]
+    assert isinstance(put, kvstore.Written)
+    assert (put.version, put.level, put.acks, put.replicas) == ("5", "strong", 2, 3)
+    assert isinstance(exists, kvstore.Exists)
+    assert isinstance(got, kvstore.Value)
+    assert (got.value, got.content_type) == (b"\x00\xff", "x/y")
+    assert isinstance(unknown, kvstore.OutcomeUnknown)
+    assert isinstance(failed, kvstore.ReadTimedOut)
+    assert operations == [
+        {"op": "put", "key": "a", "value": "text", "ttl": "1500ms", "content_type": "t/t", "fence": "a%3Db=4"},
+        {"op": "put", "key": "b", "value_base64": "AP8=", "create": True},
+        {"op": "get", "key": "c"},
+        {"op": "delete", "key": "d", "if_match": "7"},
+        {"op": "get", "key": "e"},
+    ]
+
+
+async def test_options_and_conditions_are_sent_as_query_parameters_and_headers() -> None:
+    node = ScriptedNode(WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect(urls, consistency="weak") as client:
+        await client.put("a/é", "v", if_match="12", fence=kvstore.Fence("lo/ck", 3), ttl=30, w=2, content_type="a/b")
+        await client.put("k", b"", create=True)
+        await client.delete("k", if_match="*")
+        await client.compare_and_set("k", kvstore.Value("k", b"x", "33", ""), None)
+    put, create, delete, swap = node.requests
+    assert (put.path, put.headers["If-Match"], put.headers["KV-Fence"]) == ("/v1/kv/a/%C3%A9", '"12"', "lo%2Fck=3")
+    assert (put.query["w"], put.query["ttl"], put.query["consistency"]) == ("2", "30s", "strong")
+    assert put.headers["Content-Type"] == "a/b"
+    assert (create.headers["If-None-Match"], create.query["consistency"]) == ("*", "strong")
+    assert (delete.method, delete.headers["If-Match"]) == ("DELETE", "*")
+    assert (swap.method, swap.headers["If-Match"], swap.query["consistency"]) == ("DELETE", '"33"', "strong")
+
+
+async def test_compare_and_set_by_value_retries_while_only_the_version_changes() -> None:
+    def read(version: str, value: bytes = b"old") -> Respond:
+        return Respond(200, value, {"ETag": f'"{version}"', "KV-Receipt": "n=3"})
+
+    mismatch = problem(412, "version-mismatch", version="2")
+    node = ScriptedNode(read("1"), mismatch, read("2"), mismatch, read("3"), WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        await client.compare_and_set("k", "old", "new")
+    assert [request.headers.get("If-Match") for request in node.requests if request.method == "PUT"] == [
+        '"1"',
+        '"2"',
+        '"3"',
+    ]
+    other = ScriptedNode(read("1"), mismatch, read("2", b"other"))
+    async with serve_nodes(other) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.VersionMismatch) as caught:
+            await client.compare_and_set("k", "old", "new")
+        assert caught.value.version == "2"
+    absent = ScriptedNode(problem(404, "not-found", "none"))
+    async with serve_nodes(absent) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.VersionMismatch) as caught:
+            await client.compare_and_set("k", "old", "new")
+        assert caught.value.version is None
+
+
+async def test_credentials_in_the_url_are_sent_as_basic_authentication() -> None:
+    node = ScriptedNode(VALUE)
+    async with serve_nodes(node) as (url,), kvstore.connect(url.replace("//", "//me:s%40cret@")) as client:
+        await client.get("k")
+    assert node.requests[0].headers["Authorization"] == f"Basic {b64encode(b'me:s@cret').decode()}"
+
+
+async def test_list_requests_one_page_after_another() -> None:
+    def page(keys: str, next_key: str | None) -> Respond:
+        items = [{"key": key, "version": "1", "size": 1, "content_type": "t", "value": "v"} for key in keys]
+        return Respond(200, {"keys": items} | ({"next": next_key} if next_key else {}))
+
+    node = ScriptedNode(page("ab", "b"), page("cd", "d"), page("e", None))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        assert [(entry.key, entry.text) async for entry in client.list("x", values=True)] == [(k, "v") for k in "abcde"]
+        assert [request.query.get("after") for request in node.requests] == [None, "b", "d"]
+        assert node.requests[0].query["prefix"] == "x"
+    node = ScriptedNode(page("ab", "b"), page("c", "c"))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        assert [entry.key async for entry in client.list(limit=3)] == ["a", "b", "c"]
+        assert [request.query["limit"] for request in node.requests] == ["3", "1"]
