@@ -216,7 +216,8 @@ def closes():
 
 client = OPEN
 assert succeeds_in_child(lambda: works(client)), "first used after the fork"
-assert works(client) and succeeds_in_child(lambda: works(client) and succeeds_in_child(lambda: works(client))), "already used"
+assert works(client)
+assert succeeds_in_child(lambda: works(client) and succeeds_in_child(lambda: works(client))), "used before the fork"
 assert succeeds_in_child(closes), "closed in the child"
 assert succeeds_in_child(lambda: works(client) and closes()) and works(client), "used and closed in the child"
 child = os.fork()

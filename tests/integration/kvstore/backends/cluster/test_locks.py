@@ -68,8 +68,8 @@ async def test_permanent_error_ends_an_unlimited_wait():
             await client.election("l").campaign()
 
 
-async def test_token_of_a_cancelled_acquire_is_released_when_the_cluster_is_available_again(monkeypatch):
-    monkeypatch.setattr("kvstore.backends.cluster.locks.RELEASE_TIMEOUT_S", 0.2)
+@pytest.mark.usefixtures("short_release_timeout")
+async def test_token_of_a_cancelled_acquire_is_released_when_the_cluster_is_available_again():
     node = ScriptedNode(StaySilent(), *[UNAVAILABLE] * 4, RELEASED)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         waiter = asyncio.create_task(client.lock("l", ttl=600).acquire())
@@ -148,6 +148,7 @@ async def test_interrupted_wait_is_retried() -> None:
 
 
 @pytest.mark.parametrize("wait", [0.3, 60])
+@pytest.mark.usefixtures("short_release_timeout")
 async def test_wait_whose_requests_keep_breaking_soon_has_an_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch, wait: float
 ) -> None:
@@ -180,6 +181,7 @@ async def test_release_succeeds_if_its_retry_after_a_lost_response_finds_the_loc
             await lock.release()
 
 
+@pytest.mark.usefixtures("short_release_timeout")
 async def test_lock_waiters_do_not_count_towards_the_concurrency_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "REQUESTS_MAX", 2)
 

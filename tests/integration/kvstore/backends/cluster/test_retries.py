@@ -54,6 +54,7 @@ TEMPORARY_REJECTIONS = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "d
 
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("action", AMBIGUOUS_FAILURES, ids=case_id)
+@pytest.mark.usefixtures("short_release_timeout")
 async def test_write_without_an_idempotency_key_is_not_retried_after_an_ambiguous_failure(
     write: str, action: Action
 ) -> None:
@@ -89,6 +90,7 @@ READS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
 
 @pytest.mark.parametrize("write", [*WRITES, "vote"])
 @pytest.mark.parametrize("number", range(len(FOREIGN_RESPONSES)))
+@pytest.mark.usefixtures("short_release_timeout")
 async def test_write_has_an_unknown_outcome_if_the_server_is_not_a_kvstore_node(write: str, number: int) -> None:
     node = ScriptedNode(FOREIGN_RESPONSES[number])
     async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_TIMEOUT_S) as client:
@@ -121,7 +123,7 @@ async def test_response_from_a_foreign_server_does_not_renew_a_lease() -> None:
 
 
 async def test_outcome_unknown_carries_the_version_that_the_write_would_have() -> None:
-    async with serve_nodes(ScriptedNode(UNKNOWN)) as urls, kvstore.connect(urls) as client:
+    async with serve_nodes(ScriptedNode(UNKNOWN)) as urls, kvstore.connect(urls, timeout=1) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
             await client.put("k", "v")
     assert (caught.value.version, caught.value.status, caught.value.fields["got"]) == ("9", 504, 1)

@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.routing.router import LEARN_AFTER
+from kvstore.backends.cluster.routing.router import LEARN_AFTER, Router
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.placement import replica_set
@@ -244,6 +244,10 @@ async def test_client_stays_on_one_node_if_the_nodes_serve_no_cluster_overview()
     assert [request.path for request in second.requests] == ["/v1/cluster"]
 
 
+def refresh_tasks() -> list[asyncio.Task[Any]]:
+    return [task for task in asyncio.all_tasks() if task.get_coro().cr_code is Router._refresh.__code__]
+
+
 async def test_close_during_a_routing_table_refresh_leaves_no_task() -> None:
     without_overview = [
         ScriptedNode(lambda request: StaySilent() if request.path == "/v1/cluster" else WRITTEN) for _ in "12"
@@ -252,10 +256,10 @@ async def test_close_during_a_routing_table_refresh_leaves_no_task() -> None:
         client = kvstore.connect_async(urls)
         for number in range(LEARN_AFTER):
             await client.put(f"{number}", "v")
-        assert [task for task in asyncio.all_tasks() if "_refresh" in repr(task)]
+        assert refresh_tasks()
         await client.close()
         await client.close()
-        assert not [task for task in asyncio.all_tasks() if "_refresh" in repr(task)]
+        assert not refresh_tasks()
 
 
 async def test_routed_order_contains_every_endpoint_once() -> None:
