@@ -245,7 +245,7 @@ async def test_client_stays_on_one_node_if_the_nodes_serve_no_cluster_overview()
 
 
 def refresh_tasks() -> list[asyncio.Task[Any]]:
-    return [task for task in asyncio.all_tasks() if task.get_coro().cr_code is Router._refresh.__code__]
+    return [task for task in asyncio.all_tasks() if Router._refresh.__qualname__ in repr(task)]
 
 
 async def test_close_during_a_routing_table_refresh_leaves_no_task() -> None:
