@@ -128,7 +128,7 @@ class MembershipAdmin:
                 return plan
             if change is not None and change.number > topology.epoch + 1:
                 raise ChangeUnknown(
-                    "Unknown outcome: a later membership change has started, so this node cannot tell whether your "
+                    "Outcome unknown: a later membership change has started, so this node cannot tell whether your "
                     "plan was committed before it. Run `kvstore status` to see the current members"
                 )
         raise ChangeRefused(

@@ -327,12 +327,12 @@ class Replica:
         except StorageError as error:
             log.error("corrupt record found while listing keys", prefix=repr(request.prefix), error=str(error))
             return Unhealthy(str(error))
-        last_ticket = None if page.complete or not page.entries else page.entries[-1].key
+        last_key = None if page.complete or not page.entries else page.entries[-1].key
         for key, reason in self.states.corrupt.items():
             if (
                 key.startswith(request.prefix)
                 and key > (request.after or b"")
-                and (last_ticket is None or key <= last_ticket)
+                and (last_key is None or key <= last_key)
             ):
                 return Unhealthy(reason)
         return ScanReply(page.entries, page.complete)

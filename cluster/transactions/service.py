@@ -300,7 +300,9 @@ class TransactionService:
             alive = writable(node_ids := topology.replicas_of(key))
             if (reachable := topology.votes_of(key)(alive)) < min(needed, topology.n):
                 if request.only_deletes and alive != writable(node_ids, needs_space=False):
-                    return NoDiskSpace("the key's replicas have no free disk space, and accept only plain deletes")
+                    return NoDiskSpace(
+                        "Disk full: the key's replicas have no free space, and accept only plain deletes"
+                    )
                 return ReplicasUnavailable(needed, reachable, topology.names(alive))
         return None
 

@@ -51,7 +51,7 @@ def failure_problem(
             problem.explicit_outcome = no_change
             return problem
         case requests.NoDiskSpace(reason=reason):
-            detail = f"Disk full: {reason}. Nothing was {verb}. Other nodes may have free disk space."
+            detail = f"{reason}. Nothing was {verb}. Other nodes may have free disk space."
             return Problem("disk-full", detail, outcome=no_change)
         case requests.ReplicasUnavailable(needed=needed, got=got, reason=reason):
             if reason:
@@ -69,7 +69,7 @@ def failure_problem(
         case requests.Unknown(is_id_reused=True):
             return idempotency_key_reused()
         case requests.Unknown(needed=needed, got=got, version=version):
-            detail = f"Unknown outcome: {got} of {_required_replicas(needed)} acknowledged the write. {unknown_advice}"
+            detail = f"Outcome unknown: {got} of {_required_replicas(needed)} acknowledged the write. {unknown_advice}"
             fields: dict[str, Any] = {}
             if verb == "written":  # The client can compare this version with the key's to see if the write was applied.
                 fields["version"] = None if version is None else version_text(version)

@@ -290,9 +290,9 @@ async def test_each_read_failure_maps_to_its_status_and_problem_document(
         ("GET", ReplicasUnavailable(1, 0, ()),
          "Quorum unavailable: 0 of 1 required replica could be reached in time. Nothing"),
         ("GET", TimedOut(1, 0, ()), "Timeout: 0 of 1 required replica replied in time."),
-        ("PUT", Unknown(2, 1, (), None), "Unknown outcome: 1 of 2 required replicas acknowledged the write. "
+        ("PUT", Unknown(2, 1, (), None), "Outcome unknown: 1 of 2 required replicas acknowledged the write. "
          "The write may have been applied, or may still be applied later. Read the key before you retry."),
-        ("PUT", Unknown(1, 0, (), None), "Unknown outcome: 0 of 1 required replica acknowledged the write. The"),
+        ("PUT", Unknown(1, 0, (), None), "Outcome unknown: 0 of 1 required replica acknowledged the write. The"),
     ],
 )  # fmt: skip
 async def test_failure_detail_says_how_many_replicas_replied(
