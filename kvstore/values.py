@@ -183,7 +183,7 @@ class LockInfo(msgspec.Struct, frozen=True):
     holder: str
     """The owner name of the holder. For a semaphore with several holders, this is the first one."""
     fence: int
-    """The fencing token of the holder's grant."""
+    """The fencing token of the lock's most recent grant."""
     ttl: float
     """The seconds that the holder's lease lasts without a renewal."""
     expires_in: float | None

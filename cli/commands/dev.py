@@ -13,7 +13,7 @@ import shlex
 import signal
 import time
 from collections.abc import Mapping
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -73,7 +73,7 @@ def resolve_layout(data_dir: Path, layout_options: Mapping[str, Any], new_cluste
         return replace(Layout(), **requested)
     except (OSError, ValueError) as error:
         raise CommandFailed(f"Cannot read {data_dir / 'dev.json'}: {error}") from error
-    layout = Layout(**{**saved, "zones": tuple(saved["zones"])})
+    layout = Layout(saved["nodes"], saved["base_port"], saved["replicas"], tuple(saved["zones"]))
     if new_cluster:
         layout = replace(layout, base_port=requested.get("base_port", layout.base_port))
     differing = [name for name, value in requested.items() if getattr(layout, name) != value]
@@ -87,6 +87,11 @@ def resolve_layout(data_dir: Path, layout_options: Mapping[str, Any], new_cluste
             ExitCode.USAGE,
         )
     return layout
+
+
+def saved_form(layout: Layout) -> dict[str, Any]:
+    """Return the content of dev.json. Other releases read this file, and older ones reject a key they do not know."""
+    return {"nodes": layout.nodes, "base_port": layout.base_port, "replicas": layout.replicas, "zones": layout.zones}
 
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
@@ -146,7 +151,7 @@ def dev_command(
         data_dir.mkdir(parents=True, exist_ok=True)
         # If an earlier `kvstore dev` was killed, its file lists processes that no longer exist.
         (data_dir / CLUSTER_FILE).unlink(missing_ok=True)
-        write_json(data_dir / "dev.json", asdict(layout))
+        write_json(data_dir / "dev.json", saved_form(layout))
     except OSError as error:
         raise CommandFailed(f"Cannot use the directory {data_dir}: {error.strerror}. Nothing was started.") from error
     # A shell script starts background commands with SIGINT ignored, but this command must stop on SIGINT.

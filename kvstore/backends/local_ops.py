@@ -59,7 +59,30 @@ def validate_operation(operation: values.Operation, level: Level) -> ValidatedOp
     return ValidatedOp(validation.key(operation.key.encode()), _to_edit(operation, level), {})
 
 
-def validate_batch(operations: Sequence[values.Operation], level: Level) -> list[BatchItem]:
+def validate_file_operation(operation: values.Operation, level: Level) -> ValidatedOp:
+    """Validate an operation like validate_operation(), but report its faults in the file backend's order.
+
+    A file and an engine check an operation's fields in different orders. Neither order may change, because the legacy
+    fingerprint of a batch includes the first error of each invalid operation.
+    """
+    try:
+        return validate_operation(operation, level)
+    except KvstoreError as error:
+        last_checked = error
+    validation.key(operation.key.encode())
+    if isinstance(operation, values.Put):
+        validation.value_size(len(to_bytes(operation.value)), limits.VALUE_BYTES_MAX)
+        validation.content_type(operation.content_type or limits.DEFAULT_CONTENT_TYPE)
+        if operation.ttl is not None:
+            validation.ttl_ms(operation.ttl * 1000)
+    if not isinstance(operation, values.Get):
+        validation.condition(_parse_condition(operation.if_match), level)
+    raise last_checked
+
+
+def validate_batch(
+    operations: Sequence[values.Operation], level: Level, validate: Callable[[values.Operation, Level], ValidatedOp]
+) -> list[BatchItem]:
     """Validate each operation of a batch separately, and put an error in the place of each invalid operation.
 
     Raise TooLarge if the batch as a whole has too many operations or too many bytes of values.
@@ -71,7 +94,7 @@ def validate_batch(operations: Sequence[values.Operation], level: Level) -> list
     items: list[BatchItem] = []
     for operation in operations:
         try:
-            items.append(validate_operation(operation, level))
+            items.append(validate(operation, level))
         except KvstoreError as error:
             items.append(error)
     return items

@@ -29,6 +29,9 @@ class LocalStore(ABC):
     operations against its storage, and implements the remaining methods of Store.
     """
 
+    _validate = staticmethod(local_ops.validate_operation)
+    """Validates one get, put or delete. The file backend replaces this function."""
+
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
@@ -57,7 +60,7 @@ class LocalStore(ABC):
             (written,) = await self.txn([], [operation], options)
         else:
             level = self._consistency_level(options)
-            results = await self._run_operation(local_ops.validate_operation(operation, level), level, options)
+            results = await self._run_operation(self._validate(operation, level), level, options)
             (written,) = self._finish(results, options)
         return written
 
@@ -76,7 +79,8 @@ class LocalStore(ABC):
     async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
         """Run independent operations, and return the result or the error of each, in order."""
         level = self._consistency_level(options)
-        return await self._run_batch(operations, local_ops.validate_batch(operations, level), level, options)
+        items = local_ops.validate_batch(operations, level, self._validate)
+        return await self._run_batch(operations, items, level, options)
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None

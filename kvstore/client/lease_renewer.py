@@ -133,7 +133,7 @@ class LeaseRenewer:
             pause_s = await self._try_renewal()
             if not self.is_held:
                 self._lost_because = self._lost_because or "its lease expired before it could be renewed"
-                log.warning("the lock %r is lost: %s", self.lease.name, self._lost_because)
+                log.warning("the lock %r is lost: %s.%s", self.lease.name, self._lost_because, self._store_message)
                 self.has_ended.set()
                 self._on_lost()
                 return

@@ -69,6 +69,8 @@ A direct read never suspends its task, so a polling loop would otherwise starve 
 class FileStore(LocalStore):
     """A store in one file that the processes of a host share. The Store protocol documents each method in full."""
 
+    _validate = staticmethod(local_ops.validate_file_operation)
+
     def __init__(
         self,
         path: str | os.PathLike[str],

@@ -220,7 +220,9 @@ class BatchRun:
             if self._response_bytes_left < 0 and self._cannot_be_returned(request):
                 self._on_outcome(item, _response_too_large())
             elif left_s <= 0:
-                expired = overloaded("Timeout: the batch ran out of time before this operation started. Send it again.")
+                expired = overloaded(
+                    "Overloaded: the batch timed out before this operation started. Nothing was done. Send it again."
+                )
                 self._on_outcome(item, expired)
             elif type(request) is WriteRequest and request.level is Level.STRONG and request.fence is None:
                 strong_writes.append(item)

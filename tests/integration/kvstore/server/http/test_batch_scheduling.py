@@ -150,7 +150,7 @@ async def test_operation_still_queued_at_the_deadline_is_not_started(
     node.resume()
     results = await running
     assert codes(results) == [200, 200] + ["overloaded"] * 12
-    assert all("ran out of time before this operation started" in result["detail"] for result in results[2:])
+    assert all("timed out before this operation started" in result["detail"] for result in results[2:])
     assert [result["outcome"] for result in results[2:]] == ["not-applied", *["none"] * 10, "not-applied"]
     assert len(node.backend.requests) == 2
 
