@@ -227,9 +227,8 @@ def test_watch_respects_token_permissions_and_survives_a_restart_and_a_join(tmp_
         ClusterHarness(tmp_path, 1, flags=["--root-token-file", str(tmp_path / "root")]) as nodes,
         kvstore.connect(nodes.endpoints, token=ROOT_TOKEN, timeout=30) as db,
     ):
-        token = call_with_token(nodes, "n1", ROOT_TOKEN, "POST", "/v1/tokens", name="shop", allow=["read:app"]).json()[
-            "token"
-        ]
+        created = call_with_token(nodes, "n1", ROOT_TOKEN, "POST", "/v1/tokens", name="shop", allow=["read:app"])
+        token = created.json()["token"]
         with watching(nodes, "n1", "", token=token) as events:
             db.put("apple", "")
             db.put("app/1", "")
@@ -246,7 +245,11 @@ def test_watch_respects_token_permissions_and_survives_a_restart_and_a_join(tmp_
             nodes.add()
             run_cluster_commands(Cli([nodes.url("n1")], {"KVSTORE_TOKEN": ROOT_TOKEN}), "join n2", "commit")
             db.put("app/2", "")
-            assert next_changes(watch) == {("put", "app/2")}
+            changes = next_changes(watch)
+            if changes == {("delete", "apple")}:
+                # A delete that races with a reset can be delivered twice: from the listing, and from the stream.
+                changes = next_changes(watch)
+            assert changes == {("put", "app/2")}
 
 
 def test_unclosed_watch_prints_nothing_when_the_program_exits(cluster: ProxiedCluster) -> None:
