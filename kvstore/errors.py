@@ -150,7 +150,7 @@ class TooLarge(BadRequest):
 
 
 class NotAllowed(NotApplied):
-    """Permission denied: the API token is missing or invalid, or lacks the permission that the request needs."""
+    """Permission denied: the access token is missing or invalid, or lacks the permission that the request needs."""
 
     code = "forbidden"
 

@@ -125,8 +125,8 @@ def create_command(
     sys.stdout.flush()
     validity = f"until {created['expires_at']}" if created["expires_at"] else "until it is revoked"
     location = "Save it now, because it is not shown again" if out is None else f"Its only copy is in {out}"
-    permissions = " ".join(created["allow"]) or "no permissions for keys (see --allow)"
-    note(f"The token {created['name']} has {permissions} {validity}. {location}.")
+    permissions = ", ".join(created["allow"]) or "none (see --allow)"
+    note(f"The token {created['name']} is valid {validity}. Permissions: {permissions}. {location}.")
 
 
 def _create_token(options: CliOptions, request_body: Token) -> dict[str, Any]:

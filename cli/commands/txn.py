@@ -66,7 +66,8 @@ def txn_command(options: CliOptions, *, source: str, fence: str | None) -> None:
         results = run_request(options, lambda store, call_options: store.txn(compare, steps, call_options), change)
     except KvstoreError as error:
         if "key" in error.fields:
-            error.detail = f"key {escape_unprintable(error.fields['key'])!r}: {error.detail}"
+            key = escape_unprintable(error.fields["key"])
+            error.detail = f"{error.detail.rstrip('.')}. The transaction failed on the key {key!r}."
         raise
     show_rows("results", [*map(_result_row, steps, results)], ["key", "version", "value", "old"], options.output)
 

@@ -329,9 +329,9 @@ class MembershipAdmin:
         )
         if can_decide and not is_stuck and not epochs.surviving_replicas(topology, intact):
             raise ChangeRefused(
-                "No majority is lost, so a forced recovery is not needed. Nothing was changed. To remove a dead "
-                "member, use `kvstore cluster replace` or `kvstore cluster leave`. To cancel a stuck membership "
-                "change, use `kvstore cluster abort`"
+                "A forced recovery is not needed, because the cluster has not lost its quorum. Nothing was changed. "
+                "To remove a dead member, use `kvstore cluster replace` or `kvstore cluster leave`. "
+                "To cancel a stuck membership change, use `kvstore cluster abort`"
             )
         forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own)
         loss = assess_data_loss(topology, forced, intact)

@@ -144,15 +144,15 @@ def _member_warnings(
 def _replication_warnings(before: Topology, change: MembershipChange) -> Iterator[str]:
     n = len(change.placement[0])
     zones = {member.node_id: member.zone for member in change.members}
+    replicas = "1 replica" if n == 1 else f"{n} replicas"
     if n < change.replicas:
         yield (
-            f"The replication factor is {change.replicas}, but there will be only enough members for N={n}. "
-            "N rises when more nodes join"
+            f"The replication factor is {change.replicas}, but each key will have only {replicas} until more nodes join"
         )
     if n < before.n:
         yield f"Requests that ask for more than r={n} or w={n} will be rejected"
     if n < 3:
-        yield f"With N={n}, strong requests fail while {'the' if n == 1 else 'either'} replica of their key is down"
+        yield f"With {replicas} per key, strong requests fail while {'that' if n == 1 else 'either'} replica is down"
     if any(zones.values()):
         if without := [member.name for member in change.members if not member.zone]:
             yield (

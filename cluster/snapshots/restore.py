@@ -186,7 +186,7 @@ class BackupRestorer:
             if found.entries:
                 again = ", and this backup was already fully restored into it" if before.backup == part.backup else ""
                 raise SnapshotError(
-                    f"The cluster is not empty: it has data ({description}){again}. "
+                    f"The cluster is not empty: it contains {description}{again}. "
                     "Restore into a new cluster that was started on empty data directories"
                 )
         if not before.is_done and now_ms < before.began_ms + EXCLUSIVE_MS:

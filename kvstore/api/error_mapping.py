@@ -35,7 +35,7 @@ def lock_held_error(owner: str | None, permits_held: int, permits: int, retry_af
         held, requested = (f"{count} permit{'' if count == 1 else 's'}" for count in (permits_held, permits))
         problem = f"Lock held with {held}, but this request specifies {requested}"
     else:
-        problem = "Lock held by another owner" if owner else "Lock reserved for clients that started waiting earlier"
+        problem = "Lock held by another client" if owner else "Lock reserved for clients that started waiting earlier"
     retry_after = max(1, math.ceil(retry_after_s))
     detail = f"{problem}. The lock was not acquired."
     return errors.LockHeld(detail, holder=owner, permits=permits_held, retry_after=retry_after)
@@ -76,7 +76,7 @@ def conflict_error(outcome: Conflict | InvalidFence, verb: str, condition: Condi
     if condition.kind == ConditionKind.IF_ABSENT:
         return errors.Exists(f"Key already exists, with version {version}. Nothing was {verb}.", version=version)
     state = "does not exist" if version is None else f"has version {version} now"
-    detail = f"Version mismatch: the key {state}. Nothing was {verb}. Read the key again, and retry with the result."
+    detail = f"Version mismatch: the key {state}. Nothing was {verb}. Read the key again before you retry."
     return errors.VersionMismatch(detail, version=version)
 
 

@@ -36,7 +36,7 @@ class SessionVersions:
             self._by_digest: dict[bytes, int] = dict(_ENTRY.iter_unpack(packed))
         except (ValueError, struct.error):
             raise ValueError(
-                f"the text is not a session; send the {HEADER} value of the last response, or `{NEW}` to start one"
+                f"it is not a valid session; send the {HEADER} value of the last response, or `{NEW}` to start one"
             ) from None
 
     def __str__(self) -> str:

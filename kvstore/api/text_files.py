@@ -21,7 +21,7 @@ from kvstore.api.text_values import BYTE_ORDER_MARK, SECRET_BYTES_MIN, strip_quo
 
 _GZIP = b"\x1f\x8b"
 TOKEN_CHARACTERS_MAX = 512
-"""The maximum length of an API token in a token file."""
+"""The maximum length of an access token in a token file."""
 
 
 def read_text(path: Path) -> str:
@@ -46,7 +46,7 @@ def read_text(path: Path) -> str:
 
 
 def read_token(path: Path) -> str:
-    """Return the API token in a file. Raise OSError or ValueError, whose message never quotes the file's content."""
+    """Return the access token in a file. Raise OSError or ValueError, whose message never quotes the file's content."""
     token = strip_quotes(read_text(path))
     if not re.fullmatch(f"[!-~]{{{SECRET_BYTES_MIN},{TOKEN_CHARACTERS_MAX}}}", token):
         raise ValueError(

@@ -124,7 +124,7 @@ def time_ms(name: str, duration_ms: float, min_s: float, max_s: float) -> int:
     if min_s * 1000 <= round(duration_ms) <= max_s * 1000:
         return round(duration_ms)
     allowed = f"{shortest_duration_text(min_s)} to {shortest_duration_text(max_s)}"
-    raise invalid_parameter(name, f"{duration_ms / 1000:g}s is out of range; it must be from {allowed}")
+    raise invalid_parameter(name, f"{duration_ms / 1000:.10g}s is out of range; it must be from {allowed}")
 
 
 def ttl_ms(duration_ms: float) -> int:

@@ -189,7 +189,10 @@ def _read_token(file: str) -> str:
 
     try:
         return read_token(Path(file))
-    except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else error
+    except ValueError as error:
+        raise ValueError(
+            f"Invalid token file {redact_path(file)}: {error} (see {option_names('token_file')})"
+        ) from None
+    except OSError as error:
         advice = f"{option_names('token_file')} must be a file path; to pass the token itself, use KVSTORE_TOKEN"
-        raise ValueError(f"Cannot read the token file {redact_path(file)} ({reason}): {advice}") from None
+        raise ValueError(f"Cannot read the token file {redact_path(file)} ({error.strerror}): {advice}") from None

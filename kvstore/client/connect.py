@@ -43,9 +43,9 @@ def connect(
             to forward it. If False, the client uses the first node that responds.
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
             the write when the response is lost. If False, a lost response raises `OutcomeUnknown`.
-        token: The API token, for nodes that require authentication. The default is the environment variable
+        token: The access token, for nodes that require authentication. The default is the environment variable
             `KVSTORE_TOKEN`.
-        token_file: The path of a file that contains the API token. The default is `KVSTORE_TOKEN_FILE`. Like the TLS
+        token_file: The path of a file that contains the access token. The default is `KVSTORE_TOKEN_FILE`. Like the TLS
             files, the file is read again when it changes.
         ca: The path of a PEM file with the CA certificates to trust. The default is `KVSTORE_CA`, or else the system's
             CAs.
@@ -95,9 +95,9 @@ def connect_async(
             to forward it. If False, the client uses the first node that responds.
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
             the write when the response is lost. If False, a lost response raises `OutcomeUnknown`.
-        token: The API token, for nodes that require authentication. The default is the environment variable
+        token: The access token, for nodes that require authentication. The default is the environment variable
             `KVSTORE_TOKEN`.
-        token_file: The path of a file that contains the API token. The default is `KVSTORE_TOKEN_FILE`. Like the TLS
+        token_file: The path of a file that contains the access token. The default is `KVSTORE_TOKEN_FILE`. Like the TLS
             files, the file is read again when it changes.
         ca: The path of a PEM file with the CA certificates to trust. The default is `KVSTORE_CA`, or else the system's
             CAs.

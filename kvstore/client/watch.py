@@ -221,7 +221,7 @@ class AsyncWatch:
 
         Raises:
             Unavailable: An outage lasted longer than `max_outage`. The watch is then closed.
-            KvstoreError: The watch failed for another reason, such as a revoked API token. The watch is then closed.
+            KvstoreError: The watch failed for another reason, such as a revoked access token. The watch is then closed.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -325,7 +325,7 @@ class Watch:
 
         Raises:
             Unavailable: An outage lasted longer than `max_outage`. The watch is then closed.
-            KvstoreError: The watch failed for another reason, such as a revoked API token. The watch is then closed.
+            KvstoreError: The watch failed for another reason, such as a revoked access token. The watch is then closed.
         """
         with suppress(IndexError):
             return self._watch.ready.popleft()

@@ -58,7 +58,7 @@ def read_pair(cert: Path, key: Path) -> tuple[list[x509.Certificate], PrivateKey
             f"{cert} contains a certificate whose public key is corrupt or not supported for TLS"
         ) from None
     if leaf is None:
-        raise ValueError(f"the key in {key} does not match the certificate in {cert}. Use a matching pair")
+        raise ValueError(f"the private key in {key} does not match the certificate in {cert}. Use a matching pair")
     return [leaf, *(item for item in chain if item is not leaf)], private_key
 
 
@@ -68,11 +68,13 @@ def _read_key(path: Path) -> PrivateKeyTypes:
         return serialization.load_pem_private_key(block, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise ValueError(
-            f"the key in {path} is encrypted, and kvstore does not ask for passphrases. "
+            f"the private key in {path} is encrypted, and kvstore does not ask for passphrases. "
             f"Write an unencrypted copy with `openssl pkey -in {path} -out NEW`"
         ) from None
     except (ValueError, UnsupportedAlgorithm):
-        raise ValueError(f"the key in {path} is corrupt or not supported for TLS. Copy the file again") from None
+        raise ValueError(
+            f"the private key in {path} is corrupt or not supported for TLS. Copy the file again"
+        ) from None
 
 
 def _read_blocks(path: Path, kind: str) -> list[bytes]:

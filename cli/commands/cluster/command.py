@@ -24,7 +24,7 @@ def _text_type(name: str, parse: Callable[[str], object]) -> ParsedType:
         try:
             return str(parse(text))
         except ValueError as expected:
-            raise ValueError(f"{text!r} is invalid: it must be {expected}") from None
+            raise ValueError(f"got {text!r}, but it must be {expected}") from None
 
     return ParsedType(name, convert)
 

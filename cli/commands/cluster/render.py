@@ -26,7 +26,7 @@ def show_staged(plan: ChangePlan, output: str | None) -> None:
         print(f"Staged: {', '.join(plan.steps) or 'nothing'}.")
         print("Run `kvstore cluster plan` to see what would move, and `kvstore cluster commit` to start.")
     for refusal in plan.refusals:
-        note(f"{_CANNOT_COMMIT}: {refusal}")
+        note(f"{_CANNOT_COMMIT}. {refusal}")
 
 
 def show_plan(plan: ChangePlan, output: str | None) -> None:
@@ -65,7 +65,7 @@ def show_plan(plan: ChangePlan, output: str | None) -> None:
     for warning in plan.warnings:
         print(f"Warning: {warning}")
     for refusal in plan.refusals:
-        print(f"{_CANNOT_COMMIT}: {refusal}")
+        print(f"{_CANNOT_COMMIT}. {refusal}")
 
 
 def show_loss(loss: DataLoss, output: str | None) -> None:

@@ -150,8 +150,8 @@ class Fingerprints(NamedTuple):
             raise incomparable_record_error()
         if match is FingerprintMatch.DIFFERENT:
             detail = (
-                "Idempotency key reused: this key was already used for a different request. Nothing was done. "
-                "Use a new key for each distinct request."
+                "Idempotency key reused: it was already used for a different request. Nothing was done. "
+                "Use a new idempotency key for each distinct request."
             )
             raise BadRequest(detail, code="idempotency-key-reused")
 

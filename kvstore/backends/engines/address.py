@@ -33,7 +33,7 @@ class Address:
     credentials: Credentials
     """The client's TLS settings. Call `credentials.context()` to get the SSL context.
 
-    The credentials may also contain an API token for a kvstore cluster. An engine must not use or send that token.
+    The credentials may also contain an access token for a kvstore cluster. An engine must not use or send that token.
     """
     user: str = ""
     """The percent-decoded user name from the address, or an empty string if the address has none."""

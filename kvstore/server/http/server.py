@@ -57,7 +57,7 @@ NEW_CONNECTION_GRACE_S = 0.25
 NEW_CONNECTION_POLL_S = 0.005
 """How often the server checks during shutdown whether all new connections have sent their first request."""
 # Released command-line clients choose their advice by looking for "TLS" or "HTTPS" in the detail of this response.
-HTTPS_ONLY = misdirected_response("HTTPS required", "This port requires TLS. Nothing was done. Use an https:// URL.")
+HTTPS_ONLY = misdirected_response("HTTPS required", "This port requires TLS. Use an https:// URL.")
 
 log = structlog.get_logger()
 

@@ -43,7 +43,7 @@ KEYED_ATTEMPT_S_MIN = 1.0
 """An attempt with an idempotency key gets at least this long, because cutting it short makes its outcome unknown."""
 
 _MESSAGES: dict[type[KvstoreError], str] = {
-    NoNodeReachable: "Cannot connect to any node ({}). Nothing was applied.",
+    NoNodeReachable: "Cannot connect to any node ({}). Nothing was done.",
     ReadFailed: "Read failed: no node responded ({}). It is safe to retry.",
     ReadTimedOut: "Timeout: no node responded to the read in time ({}). It is safe to retry.",
     OutcomeUnknown: (

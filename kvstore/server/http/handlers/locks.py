@@ -193,8 +193,7 @@ def _lock_held_problem(outcome: outcomes.LockBusy, permits: int) -> Problem:
     retry_after_s = held.fields["retry_after"]
     return Problem(
         "lock-held",
-        f"{held.detail} Retry-After gives the seconds until the first lease expires unless it is renewed. Retry then, "
-        "or set `wait` to queue for the lock.",
+        f"{held.detail} Retry in {retry_after_s} s, or set `wait` to queue for the lock.",
         headers=f"Retry-After: {retry_after_s}\r\n",
         holder=outcome.owner,
         permits=outcome.permits,

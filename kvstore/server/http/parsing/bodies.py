@@ -124,5 +124,5 @@ def _send_continue(request: BaseRequest) -> None:
 
 
 def _too_large(limit: int) -> Problem:
-    detail = f"Request too large: the body exceeds the limit of {limit:,} bytes for this route. Nothing was done."
+    detail = f"Request too large: the value or request body exceeds the limit of {limit:,} bytes. Nothing was done."
     return Problem("too-large", detail, limit=limit, close=True)

@@ -162,7 +162,7 @@ def parse_fence(text: str, level: Level, *, is_read: bool) -> FencingToken:
     parts = _FENCE.fullmatch(text)
     verb = _verb(is_read)
     if parts is None:
-        reason = f"{text!a:.80} does not have the form <lock>=<fence>, with the lock's name percent-encoded"
+        reason = f"{text!a:.80} does not have the form LOCK=NUMBER, with the lock's name percent-encoded"
         raise BadFence(f"Invalid fencing token: {reason}. Nothing was {verb}.")
     return validation.fence(percent_decode(parts[1], "fence"), int(parts[2]), level, verb)
 

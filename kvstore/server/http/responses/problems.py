@@ -121,8 +121,8 @@ def overloaded(detail: str, retry_after_s: float = 1.0) -> Problem:
 def idempotency_key_reused() -> Problem:
     """Return the problem for an idempotency key that an earlier, different request has used."""
     detail = (
-        "Idempotency key reused: this Idempotency-Key was already sent with a different request. Nothing was done. "
-        "Use a new key for each request."
+        "Idempotency key reused: it was already used for a different request. Nothing was done. "
+        "Use a new idempotency key for each distinct request."
     )
     return Problem("idempotency-key-reused", detail, fingerprint_version=VERSION)
 
