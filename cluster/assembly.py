@@ -64,7 +64,7 @@ from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record
 
 CLOCK_CEILING = "clock_ceiling_ms"
-"""The node metadata key under which the ballot clock's ceiling is stored."""
+"""The node metadata key that stores an upper bound on the timestamps of all Paxos ballots that this node has issued."""
 ISOLATED_S = 2.5 * HEARTBEAT_INTERVAL_S
 """A node that was paused or cut off for this long assumes that another node has taken over as primary. Peers suspect a
 node after three heartbeat intervals."""
@@ -132,7 +132,9 @@ class NodeComponents(ABC):
         self._switch_topology = switch_topology
         self._clock_offset_max_s = clock_offset_max_s
         self._majority_seen_s = inf
-        """When this node last ran and saw a majority. It is infinite until the first time, so nothing is overdue."""
+        """The monotonic time at which this node last saw a majority of replicas. The value starts as infinity, so that
+        a node that has never seen a majority does not consider itself cut off.
+        """
         self._build_replica(cache_bytes_max)
         self._build_context(random, recorder or WaitRecorder())
         self._build_primary()
@@ -275,7 +277,9 @@ class NodeComponents(ABC):
         )
 
     def _build_snapshots_and_heartbeats(self, data_directory: str | None) -> None:
-        """Build snapshots and heartbeats together, because heartbeats carry the status of a restore."""
+        """Build the snapshot and heartbeat components together, because heartbeats report whether a backup is being
+        restored.
+        """
         services = self.services
         self.preimages = SnapshotPreimages(services, data_directory)
         self.snapshots = SnapshotService(services)
@@ -327,7 +331,10 @@ class NodeComponents(ABC):
         self.displaced_writes.add(key, record)
 
     def _on_undelivered_write(self, partition: int, version: int) -> None:
-        """Tell tombstone collection about a new hint or displaced write, which the GC watermark must not pass."""
+        """Tell the tombstone collector about a write that this node has stored for later delivery.
+
+        Tombstones that are newer than the write must not be purged until the write has been delivered.
+        """
         self.gc_participant.note_undelivered_write(partition, version)
 
     def _send_heartbeats(self) -> None:
@@ -347,19 +354,19 @@ class NodeComponents(ABC):
         self.rebalancer.restart_cleanup()  # A recovery may have fetched rows of partitions that have since moved away.
 
     def _prepared_expired_up_to(self) -> int:
-        """Return the ballot up to which prepared ballots are too old to use."""
+        """Return the age limit for Paxos ballots that were promised in advance, as the highest expired ballot."""
         self._check_isolation()
         return self.ballots.ballot_at_age(PREPARED_MS_MAX)
 
     def _check_isolation(self) -> None:
-        """Discard the prepared ballots if this node was out of contact long enough to be replaced as primary."""
+        """Discard the cached Paxos promises if this node was out of contact long enough to be replaced as primary."""
         if self._clock.monotonic_s() - self._majority_seen_s > ISOLATED_S:
             self._discard_prepared_ballots()
 
     def _discard_prepared_ballots(self) -> None:
-        """Forget all prepared ballots, because another node may have proposed under higher ballots.
+        """Forget all Paxos ballots that replicas promised in advance, because another node may have used higher ones.
 
-        Replicas would reject accepts under the old ballots, and those writes would end with an unknown outcome.
+        Replicas would reject writes under the old ballots, and those writes would end with an unknown outcome.
         """
         self.prepared.clear()
         self._contention.note_other_proposer()

@@ -143,7 +143,9 @@ class RequestDispatcher:
         self._locks.handle(request, age_ms, unhealthy_reason, respond, token)
 
     def _handle_earlier_epoch(self, wrapper: UnderEpoch, age_ms: int, respond: Respond, token: int) -> None:
-        """Handle a request from a protocol run that started in an earlier epoch, if that epoch is still served."""
+        """Handle a peer's request that began under an earlier cluster topology, or reject it if that topology is too
+        old.
+        """
         if self._topology().serves(wrapper.epoch):
             self.handlers[type(wrapper.request)](wrapper.request, age_ms, respond, token)
         else:
@@ -168,7 +170,7 @@ class RequestDispatcher:
 
 
 def _inline(serve: Callable[[Any, Respond, int], None]) -> Handler:
-    """Return a handler that directly calls `serve`, a function that does not need the request's age."""
+    """Wrap `serve` as a request handler that runs immediately, without a task. The request's age is not passed on."""
 
     def handle(request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
         serve(request, respond, token)

@@ -31,8 +31,9 @@ confirmed that it has not lost state."""
 FLUSH_TIMEOUT_S = 1.0
 """How long a node waits for its peers to confirm that they have received its latest heartbeat."""
 FLUSH_DELAY_S = 0.03
-"""An extra wait after the peers have confirmed a heartbeat. Their earlier requests travel on other connections, and may
-arrive after the confirmation."""
+"""How long a node keeps waiting after its peers have confirmed a heartbeat. Requests that the peers sent earlier travel
+on other connections, so they may arrive after the confirmation.
+"""
 
 
 class Heartbeats:
@@ -85,7 +86,9 @@ class Heartbeats:
         self.send_to_all()
 
     async def flush(self, deadline_s: float) -> None:
-        """Wait until the live peers have received this node's messages so far, and their earlier ones have arrived."""
+        """Wait until the messages that are in flight between this node and its live peers have arrived, in both
+        directions.
+        """
         peers = list(filter(self._transport.is_alive, self._peers))
         if peers and (timeout_s := min(FLUSH_TIMEOUT_S, deadline_s - self._clock.monotonic_s())) > 0:
             await broadcast(self._transport, dict.fromkeys(peers, self._new_heartbeat()), timeout_s)

@@ -50,7 +50,7 @@ class ClusterNode(NodeComponents):
         self.dispatcher.subscribe_stats_requests(collect_stats)
 
     async def load(self) -> None:
-        """Load hints and displaced writes from disk, and rebuild the hash trees if they are corrupt.
+        """Load the undelivered weak writes, such as hints, from disk, and rebuild the hash trees if they are corrupt.
 
         Await this method before the node receives any request. The group commit must already be running.
         """
@@ -128,11 +128,11 @@ class ClusterNode(NodeComponents):
         self.heartbeats.send_to_all()
 
     async def drain(self, timeout_s: float) -> None:
-        """Prepare for shutdown within `timeout_s` seconds.
+        """Prepare the node for shutdown within `timeout_s` seconds.
 
-        The node tells its peers to stop forwarding writes to it, because a write that is running here when the
-        connection closes ends with an unknown outcome. It then waits for its running requests, and finally stores the
-        exact ceiling of its ballot clock.
+        A write that is still running when its connection closes ends with an unknown outcome. So the node first tells
+        its peers to stop forwarding writes to it, and then waits for its running requests. Finally it stores an exact
+        upper bound on the Paxos ballots that it has issued, for use after the restart.
         """
         deadline_s = self._clock.monotonic_s() + timeout_s
 
@@ -204,12 +204,15 @@ class ClusterNode(NodeComponents):
         return self.dispatcher.dispatch
 
     def rejection_reason(self, node_id: int) -> str | None:
-        """Return why this node rejects state-changing requests from a peer (its clock is wrong), or None."""
+        """Return an error message if this node refuses a peer's writes because the peer's clock is wrong, or None."""
         return self.clock_monitor.rejection_reason(node_id)
 
 
 def version_of(reply: PeerResult | None) -> int | Literal["unreachable"] | None:
-    """Convert a reply from ClusterNode.versions to the version, None if the replica has no record, or "unreachable"."""
+    """Return the version in a replica's reply to a read.
+
+    Return None if the replica has no record of the key, and "unreachable" if the replica did not serve the read.
+    """
     if isinstance(reply, RecordReply):
         return reply.record.version if reply.record is not None else None
     return "unreachable"

@@ -54,7 +54,8 @@ BATCHED_VALUE_BYTES_MAX = 16 * 1024
 """A put with a larger value is forwarded in its own message, so that it does not delay the rest of its batch."""
 
 _Route = tuple[tuple[int, ...], bool]
-"""What determines the primary for a change: the key's preference list, and whether the change needs disk space."""
+"""The two inputs for choosing a write's primary: the ids of the key's replicas, and whether the write needs disk space.
+"""
 
 
 class Coordinator:
@@ -80,7 +81,7 @@ class Coordinator:
         self.read = self.reader.read
         self._granted_fences = GrantedFences(self.read, lambda: topology().majority)
         self.forwarded = 0
-        """The number of changes that this node has forwarded to another node as their primary."""
+        """The number of writes that this node has forwarded to another node, because that node is the key's primary."""
 
     # -- writes ------------------------------------------------------------------------------------------------------
 
@@ -148,11 +149,11 @@ class Coordinator:
         return None
 
     def submit_one(self, key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
-        """Send one change to the primary of its key. `on_outcome` is called exactly once, by the deadline."""
+        """Send one write to the primary of its key. `on_outcome` is called exactly once, by the deadline."""
         self.submit(batch_of_one(key, change, needed, deadline_s, on_outcome))
 
     def submit(self, batch: ChangeBatch, indexes: Sequence[int] = (0,), rejected_by: tuple[int, ...] = ()) -> None:
-        """Send the batch's changes at `indexes` to the primaries of their keys, skipping the nodes in `rejected_by`."""
+        """Send the batch's writes at `indexes` to the primaries of their keys, skipping the nodes in `rejected_by`."""
         changes = batch.changes
         topology = self._topology()
         if len(indexes) == 1:
@@ -176,7 +177,9 @@ class Coordinator:
             self._send_to(primary, batch, group, rejected_by)
 
     def _choose_primary(self, route: _Route, needed: int, rejected_by: tuple[int, ...]) -> int | ReplicasUnavailable:
-        """Return the id of the node that should propose a change, or Unavailable if too few replicas are writable."""
+        """Return the id of the node that should act as primary for a write, or an error if too few replicas are
+        writable.
+        """
         alive = self._context.peer_health.writable(*route)
         candidates = [node_id for node_id in alive if node_id not in rejected_by] if rejected_by else alive
         # All replicas are always enough, because the replication factor may have dropped since the request arrived.
@@ -228,10 +231,10 @@ class Coordinator:
     async def check_fence(
         self, fence: FencingToken, key: bytes, timeout_s: float
     ) -> Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | None:
-        """Return the rejection for a request whose fencing token must not reach the key, and None otherwise.
+        """Check that the lock really granted a request's fencing token. Return None if so, and otherwise the rejection.
 
-        A token that passes this check can still be rejected by the key as stale. A token that is lower than one that
-        the key has seen is reported as stale (a Conflict), whether or not the lock ever granted it.
+        A fencing token that passes this check can still be rejected later, if the key has seen a higher one. If the
+        token was never granted and the key has also seen a higher one, the rejection is a Conflict (stale token).
         """
         rejection = await self._granted_fences.check(fence, timeout_s)
         if isinstance(rejection, InvalidFence) and fence.number < rejection.highest:

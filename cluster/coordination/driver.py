@@ -35,14 +35,14 @@ from kvstore.cluster.runtime.tasks import call_safely
 DEADLINE_CHECK_S = 0.02
 """How often the deadlines of running requests are checked. This is also the precision of every timeout."""
 SLOW_REPLICA_S = 0.1
-"""How long a protocol run waits for a slow replica. It is far above a healthy reply time and far below a timeout.
+"""How long a read or write waits for a slow replica before it continues without that replica.
 
-A run doubles this wait each time. Late replies to earlier rounds are ignored, so with a fixed wait no round would ever
-collect enough replies on a slow network.
+The value is far above a healthy reply time and far below a request timeout. The wait doubles each time that it runs
+out. Late replies are ignored, so with a fixed wait a slow network would never deliver enough replies in time.
 """
 BUDGET_SHARE = 0.95
-"""The fraction of a request's remaining time that another node may use. The rest lets that node's reply, which is more
-informative than a timeout, arrive before the deadline.
+"""The fraction of a request's remaining time that is given to a peer when the request is passed on. The rest of the
+time lets the peer's reply arrive before the deadline, because even an error reply says more than a timeout.
 """
 BACKOFF_S_MIN = 0.004
 """The initial pause before a proposal is retried. The pause doubles and has jitter, so that two proposers do not block
@@ -115,11 +115,11 @@ class DeadlineTimer:
 
 OnOutcome = Callable[[ChangeOutcome], None]
 Submit = Callable[[bytes, Change, int, float, OnOutcome], None]
-"""A function (key, change, needed, deadline_s, on_outcome) that sends a change to the primary of its key."""
+"""A function (key, change, needed, deadline_s, on_outcome) that sends a write to the primary of its key."""
 
 
 class ProtocolContext:
-    """The services that all protocol runs of a node share, such as the transport, the clocks and the deadline timer."""
+    """The services that all reads and writes on a node share, such as the transport, clocks and deadline timer."""
 
     def __init__(
         self,
@@ -137,32 +137,31 @@ class ProtocolContext:
         self.peer_health = peer_health
         self.deadlines = DeadlineTimer(clock)
         self.submit: Submit = _coordinator_missing
-        """Sends a change to the primary of its key. `route_changes_through` sets this function."""
+        """The function that sends a write to the primary of its key. `route_changes_through` sets this attribute."""
         self.epoch = epoch
-        """The topology epoch that this node is in."""
+        """The version number (epoch) of the cluster topology that this node currently uses."""
 
     def route_changes_through(self, submit: Submit) -> None:
-        """Register the coordinator's function that sends a change to its primary.
+        """Register the coordinator's function that sends a write to the primary of its key.
 
         The function is not a constructor argument, because the coordinator itself needs this context.
         """
         self.submit = submit
 
     def for_epoch(self, epoch: float, request: PeerRequest) -> PeerRequest:
-        """Return the request in the form in which a protocol run that started in `epoch` must send it.
+        """Label a request with the topology epoch in which its operation started, if the epoch has changed since.
 
-        A frame carries the node's current epoch, so a request from an earlier epoch is wrapped together with its own
-        epoch.
+        An unlabelled request is sent under the node's current epoch.
         """
         return request if epoch >= self.epoch else UnderEpoch(int(epoch), request)  # type: ignore[arg-type]
 
 
 def _coordinator_missing(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: object) -> None:
-    raise AssertionError("a change was submitted before the node's coordinator was built")
+    raise AssertionError("Internal error: a write was submitted before the node's request coordinator was created")
 
 
 class ProtocolDriver(HasDeadline):
-    """Runs one protocol generator for one key against the key's replicas, until it finishes or times out."""
+    """Does the network I/O for one read or write algorithm on one key, until the algorithm finishes or times out."""
 
     def __init__(
         self,
@@ -176,11 +175,11 @@ class ProtocolDriver(HasDeadline):
         topology: Topology | None = None,
         votes: VoteCounter | None = None,
     ) -> None:
-        """Prepare a protocol run. Exactly one of `on_end` and `on_expire` will be called.
+        """Set up the driver for `steps`, a generator that implements a read or write algorithm.
 
-        `on_end` receives the generator's return value, and `on_expire` is called at the deadline. `topology` is the
-        topology under which the run takes place. `votes` counts the replicas that have granted a request, and defaults
-        to the topology's rule for the key.
+        Exactly one of two callbacks is called: `on_end` with the generator's return value, or `on_expire` at the
+        deadline. `topology` is the cluster topology to use. `votes` counts replicas toward a quorum, and defaults to
+        the topology's rule for the key.
         """
         if topology is not None:
             self.epoch = topology.epoch
@@ -197,12 +196,12 @@ class ProtocolDriver(HasDeadline):
         self._round: _Round | None = None
 
     def start(self) -> None:
-        """Register the run with the deadline timer and execute its first step."""
+        """Register the read or write with the deadline timer, and start its algorithm."""
         self._context.deadlines.add(self)
         self.advance(None)
 
     def advance(self, replies: Replies | ChangeOutcome | None) -> None:
-        """Resume the generator with the result of its previous step, and execute the next step."""
+        """Pass the latest replies to the read or write algorithm, and do what it asks next: send, wait or propose."""
         self._round = None
         self.slow_after_s = float("inf")
         try:
@@ -220,7 +219,7 @@ class ProtocolDriver(HasDeadline):
             self._context.submit(self._key, step.change, step.needed, self.deadline_s, self._on_proposal_outcome)
 
     def expire(self, now_s: float) -> None:
-        """End the run because its deadline has passed. Replies that arrive later are ignored."""
+        """End the read or write because its deadline has passed. Replies that arrive later are ignored."""
         self._round = None
         self._steps.close()
         self.deadline_s = float("-inf")
@@ -231,7 +230,7 @@ class ProtocolDriver(HasDeadline):
         return self.deadline_s == float("-inf")
 
     def on_slow_replicas(self) -> None:
-        """Continue without the slow replicas, if the current step allows that with the replies so far."""
+        """Stop waiting for slow replicas, if the read or write can continue with the replies that it has so far."""
         round_ = self._round
         if round_ is None:
             return
@@ -276,7 +275,7 @@ class ProtocolDriver(HasDeadline):
 
 
 class _Round:
-    """Collects the replies to one SendRequest step of a protocol run."""
+    """Collects the replicas' replies to one request, and counts them toward a quorum."""
 
     def __init__(self, driver: ProtocolDriver, step: SendRequest, quorum: Quorum) -> None:
         self.driver = driver
@@ -287,7 +286,7 @@ class _Round:
         self.replies: Replies = []
 
     def on_reply(self, node_id: int, reply: PeerResult) -> None:
-        """Count a replica's reply, and resume the protocol run once the vote is decided."""
+        """Count a replica's reply, and resume the read or write once a quorum is reached or has become impossible."""
         if type(reply) is Refused:  # The ballot clock absorbs ballots from late replies too.
             self.driver._context.ballots.absorb(reply.highest)
         if self.driver._round is not self:

@@ -19,9 +19,10 @@ def is_expired(context: ProtocolContext, record: Record | None) -> bool:
 
 
 def needs_read_back(context: ProtocolContext, record: Record | None) -> bool:
-    """Return True if a strong read must let the primary decide about the record: it is an intent or may have expired.
+    """Return True if a strong read cannot return this record directly, and must ask the key's primary instead.
 
-    A node that knows its clock to be wrong treats every value with a TTL as possibly expired.
+    That is the case if a transaction has locked the key, or if the value may have expired. A node that knows its clock
+    to be wrong treats every value with a TTL as possibly expired.
     """
     if record is None or record.expires_at_ms == 0:
         return is_intent(record)
@@ -29,5 +30,8 @@ def needs_read_back(context: ProtocolContext, record: Record | None) -> bool:
 
 
 def new_read_back(context: ProtocolContext, fence: FencingToken | None = None) -> ReadBack:
-    """Return a change that commits a key's current value as of this node's time, and stores `fence` on the key."""
+    """Return a proposal that commits a key's current value again, or its deletion if its TTL has expired by now.
+
+    If `fence` is given, the proposal also stores that fencing token on the key.
+    """
     return ReadBack(now_ms=context.ballots.now_ms() if context.peer_health.is_clock_right else 0, fence=fence)

@@ -36,7 +36,7 @@ ReadFunction = Callable[[ReadRequest], Awaitable[ReadOutcome]]
 
 
 class GrantedFences:
-    """Validates fencing tokens against their lock's register, and caches the tokens that were found to be granted."""
+    """Checks fencing tokens against their lock's stored state, and caches the ones that the lock really granted."""
 
     def __init__(self, read: ReadFunction, majority: Callable[[], int]) -> None:
         self._read = read

@@ -40,28 +40,30 @@ from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Hint, Record
 
 BYTES_MAX = 256 << 20
-"""The default size limit of a node's hints and displaced writes together."""
+"""The default limit on the total size of the writes that a node stores for later delivery, such as hints."""
 OVERHEAD_BYTES = 512
 """The size that a hint is charged in addition to its key and value, for its database row and its entry in memory."""
 INTERVAL_S = 0.5
-"""The time between two checks for hint targets that have returned, and so the delay before a failed delivery is
-retried.
+"""How often a node checks whether it can deliver its hints. This is also the delay before a failed delivery is retried.
 """
 IN_FLIGHT = 64
-"""The limit on hints in flight to one target, so that hints do not crowd out client requests."""
+"""The limit on hints in flight to one replica, so that hinted handoff does not crowd out client requests."""
 RATE_PER_S = 2_000
-"""The limit on hints sent to one target per second."""
+"""The limit on how many hints (stored writes that a replica missed) are sent to one replica per second."""
 PAGE_BYTES = 4 << 20
-"""The limit on the size of the hint values that are loaded into memory at once for one target."""
+"""The limit on the total size of the hints that are loaded into memory at once for delivery to one replica."""
 REPLY_TIMEOUT_S = 5.0
-"""If a target does not reply to a hint within this time, delivery to that target stops until the next check."""
+"""How long hinted handoff waits for a replica's reply. After a timeout, delivery to that replica is retried later."""
 MERGES_MAX = 10_000
-"""Hint delivery pauses while the node has this many displaced writes, because their values are held in memory."""
+"""Hinted handoff pauses while this many rejected weak writes wait to be proposed again, as they are held in memory."""
 
 MERGED = -1
-"""A pseudo node id for a hint that is re-proposed as a displaced write instead of being sent. It is never stored."""
+"""A placeholder for a hint's target node id. It means that the hint's write must be proposed through the key's primary
+instead of being sent to one replica. The placeholder is never stored on disk.
+"""
 StoreDisplaced = Callable[[bytes, Record, Callable[[], None]], None]
-"""A function (key, record, on_stored) that stores a displaced write on disk and then calls `on_stored`."""
+"""A function (key, record, on_stored) that saves a rejected weak write for a later retry, and then calls `on_stored`.
+"""
 log = structlog.get_logger()
 
 
@@ -99,8 +101,8 @@ class HintedHandoff:
     ) -> None:
         """Create an empty hint store.
 
-        `displaced_usage()` returns the number and total size of the displaced writes, which count toward `bytes_max`
-        too.
+        Displaced writes (weak writes that wait to be proposed again) count toward `bytes_max` too. `displaced_usage()`
+        returns their number and total size.
         """
         self._context = context
         self._engine = engine
@@ -132,7 +134,7 @@ class HintedHandoff:
     # -- storing hints -----------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Load the entries of the hints on disk. Await this method before calling any other."""
+        """Load the list of stored hints from disk, without keeping their values. Await this method before any other."""
         is_complete = False
         while not is_complete:
             page = await self._engine.hints(self._last_number, 1_000, PAGE_BYTES)
@@ -162,12 +164,12 @@ class HintedHandoff:
         return True
 
     def has_capacity(self, key: bytes, record: Record) -> bool:
-        """Return True if one more hint or displaced write would fit, after evicting all hints that may be dropped."""
+        """Return True if one more undelivered write would fit in the hint store, after evicting all droppable hints."""
         used = self.size_bytes - self._droppable_bytes + self._displaced_usage()[1]
         return used + stored_size(key, record) <= self.bytes_max
 
     def _make_space(self, size: int) -> bool:
-        """Evict the oldest droppable hints until `size` bytes fit. If that is impossible, only return False."""
+        """Evict the oldest droppable hints until `size` bytes fit. If that cannot work, evict none and return False."""
         displaced_bytes = self._displaced_usage()[1]
         fits = self.size_bytes - self._droppable_bytes + displaced_bytes + size <= self.bytes_max
         while fits and self.size_bytes + displaced_bytes + size > self.bytes_max:
@@ -212,9 +214,9 @@ class HintedHandoff:
             self._remove(number)
 
     def _current_targets(self, entry: _HintEntry) -> tuple[int, ...]:
-        """Return the targets of a hint under the current topology.
+        """Return the nodes to which a hint must be delivered under the current cluster topology.
 
-        A target counts only if it keeps the partition whether a running membership change completes or is aborted. Any
+        During a membership change, a node counts only if it holds the partition both before and after the change. Any
         other node might accept the hint and then drop the partition.
         """
         topology = self._topology()
@@ -284,7 +286,7 @@ class HintedHandoff:
             self._replaying.discard(node_id)
 
     async def _load_page(self, node_id: int, numbers: deque[int]) -> dict[int, Hint]:
-        """Remove the first page of hint numbers from `numbers`, and load the hints that the target still needs."""
+        """Load the next page of hints that a replica still needs from disk, and remove their ids from `numbers`."""
         page = await self._engine.hints(numbers[0] - 1, IN_FLIGHT, PAGE_BYTES)
         self._drop_corrupt(page)
         last = numbers[-1] if page.complete else max(page.hints)
@@ -327,7 +329,11 @@ class HintedHandoff:
         set_result_once(handled, is_delivered or type(reply) is Refused)
 
     def _displace(self, number: int, node_id: int, hint: Hint) -> None:
-        """Turn a hint into a displaced write, because a promise or a strong record blocks it at the target."""
+        """Schedule a hint's write to be proposed through the key's primary, because the target replica rejected the
+        hint.
+
+        A replica rejects a hint because of a Paxos promise or because it holds a strong write.
+        """
         entry = self._entries.get(number)
         if entry is None:
             return
@@ -382,5 +388,5 @@ class HintedHandoff:
 
 
 def stored_size(key: bytes, record: Record) -> int:
-    """Return the number of bytes that a hint or a displaced write counts toward the size limit."""
+    """Return the number of bytes that an undelivered write counts toward the size limit of the hint store."""
     return OVERHEAD_BYTES + len(key) + len(record.value or b"")

@@ -1,7 +1,7 @@
 """Tracks, per partition, the versions of the writes that this node still has to deliver.
 
-A partition's GC watermark must stay below every undelivered write (see repair/tombstone_gc). So each component that
-holds such writes must be able to find a partition's oldest write without scanning the other partitions.
+A tombstone must not be purged while an older write to its partition is undelivered (see repair/tombstone_gc). So each
+component that holds such writes must be able to find a partition's oldest write without scanning the other partitions.
 """
 
 from __future__ import annotations

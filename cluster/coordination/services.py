@@ -1,4 +1,4 @@
-"""The components of a node that the features above the coordinator share."""
+"""Bundles the core components of a node for the features that are built on them, such as repair and transactions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class NodeServices:
         return tuple(node_id for node_id in self.topology().replica_ids[partition] if node_id != self.node_id)
 
     async def ballots_durable(self) -> None:
-        """Wait until the ballot clock's ceiling on disk covers all ballots issued so far, so that they may be sent."""
+        """Wait until the Paxos ballots issued so far may be sent, because an upper bound on them is stored on disk."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.context.ballots.when_durable(partial(set_result_once, done, None))
         await done

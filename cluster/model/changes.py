@@ -37,15 +37,16 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     queue_ticket: NonNegativeInt64 = 0
     """The write's priority among competing conditional writes. See WriteRequest.queue_ticket."""
     keeps_value: bool = False
-    """True if this put was coalesced from several touch operations, and so changes only the TTL."""
+    """True if this put changes only the TTL, because it combines several touch operations."""
     request_id: RequestId | None = None
     """Identifies the write across retries, so that it is applied at most once (protocol/retries.py)."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """Return the record to propose under `ballot`, or None if the put cannot be applied to `base`.
+        """Return the key's new record after this put, or None if the put cannot be applied to the current record
+        `base`.
 
-        The put cannot be applied if its condition is false or its fencing token is rejected. Only a plain put may
-        overwrite a transaction's intent.
+        The put cannot be applied if its condition is false or its fencing token is rejected. If a transaction has
+        locked the key, only a put without a condition, fencing token or request id can be applied.
         """
         if not self.condition.holds(base) or (is_intent(base) and not is_plain_put(self)):
             return None
@@ -80,19 +81,21 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Re-proposes a weak write that a replica refused or displaced, unless a newer write supersedes the weak write.
+    """Proposes a weak write again through Paxos, after a replica refused or overwrote it.
 
-    An atomic operation that did not see the weak write has a newer version, but does not always supersede it. A touch
-    never does, because that would bring back a replaced value. No atomic operation supersedes a write whose client is
-    still waiting: the two are concurrent, so the weak write is ordered after the operation.
+    The weak write is dropped if a newer write supersedes it. An atomic operation that did not see the weak write has a
+    newer version, but in two cases it does not supersede the weak write:
 
-    Merging the same write twice changes nothing: once a write is in a key's history, the root version and the value
-    version of every later record are at least the version of that write.
+    - The operation only changed the TTL. It would otherwise bring back the value that the weak write replaced.
+    - The weak write's client is still waiting. The two are then concurrent, and the weak write is ordered last.
+
+    Proposing the same weak write twice changes nothing, because every later record of the key shows that it derives
+    from that write or a newer one (see Lineage in storage/record.py).
     """
 
     record: Record
     is_pending: bool = False
-    """True while the write's client waits for the response."""
+    """True while the client that sent the weak write is still waiting for the response."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the weak write under a new ballot, or None if it is superseded or a transaction holds the key."""
@@ -109,15 +112,15 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
         return Record(ballot, ballot, False, weak.value, weak.content_type, weak.expires_at_ms, base.fences, lineage)
 
     def is_superseded_by(self, base: Record) -> bool:
-        """Return True if `base` derives from the weak write, or from a write that replaces it."""
+        """Return True if the key's current record `base` already reflects this weak write or a newer write."""
         return (base.root_version if self.is_pending else base.value_version) >= self.record.version
 
 
 class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """Commits the key's newest record on a majority of replicas without changing the value.
 
-    This is the identity function of CASPaxos, which a strong read falls back on. If the value has expired, its
-    tombstone is committed instead.
+    A strong read falls back on this proposal when it cannot get the replicas to agree. CASPaxos calls it the identity
+    function. If the value has expired, a tombstone is committed instead.
     """
 
     force_accept: bool = False
@@ -134,17 +137,17 @@ class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """Return None, because a read-back never proposes a new value."""
+        """Return None, because this proposal only commits the key's current record again and writes no new value."""
         return None
 
     def with_reader_fence(self, base: Record | None, ballot: int, watermark: int) -> Record | None:
-        """Return `base` with the reader's fencing token added.
+        """Return the key's record `base` with the reader's fencing token added.
 
-        Return the same object if the key already has that token or a higher one, or has reached FENCES_MAX.
+        Return `base` itself if the key already has that fencing token or a higher one, or has reached FENCES_MAX.
 
-        An absent key gets a tombstone to carry the token. The tombstone is not a client's write, so its version is
-        lower than that of every write that is in flight or displaced, and those writes replace it. But its version is
-        not below the GC `watermark`, because purged values could otherwise come back over it.
+        An absent key gets a tombstone to carry the fencing token. No client wrote that tombstone, so it gets a low
+        version, and any undelivered write replaces it. But the version is not below `watermark`, the version up to
+        which tombstones were purged. Otherwise deleted values could come back.
         """
         fence = self.fence
         if fence is None or highest_fence_seen(base, fence) >= fence.number or exceeds_fence_limit(base, fence):
@@ -182,10 +185,10 @@ class Compute:
     now_ms = 0
 
     def __init__(self, function: Callable[[bytes | None, int], bytes | None], now_ms: int, content_type: str) -> None:
-        """Create the change. `now_ms` is this node's current time.
+        """Create an update that applies `function` to a key's value. `now_ms` is this node's current time.
 
-        The function receives the later of `now_ms` and the ballot's time, because a prepared ballot can be a minute
-        old.
+        The function receives the later of `now_ms` and the timestamp of the Paxos ballot. The ballot alone would not
+        do, because it may have been promised a minute earlier.
         """
         self._function = function
         self._now_ms = now_ms
@@ -200,7 +203,7 @@ class Compute:
 
 
 class ComputeResult(msgspec.Struct, frozen=True, gc=False):
-    """The record that is committed after a Compute change, and whether the change wrote that record."""
+    """The key's committed record after an update function was applied, and whether the function wrote that record."""
 
     record: Record | None
     is_new: bool

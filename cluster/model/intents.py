@@ -31,15 +31,15 @@ COMMIT_MS_MAX = 180_000
 limit is longer than any request timeout.
 """
 ABORT_RETENTION_MS = COMMIT_MS_MAX + 120_000
-"""How long the abort of an attempt is stored. The two extra minutes allow for ballots that were prepared a minute
-before their use, and for clock skew.
+"""How long the cluster remembers that a transaction attempt was aborted. This is two minutes longer than the attempt
+could commit, to allow for clock skew and for Paxos ballots that were promised a minute before their use.
 """
 OUTCOME_RETENTION_MS = 600_000 + 70_000
 """How long a transaction's outcome is stored for retries: ten minutes after the response, plus a margin for the slowest
 possible request.
 """
 TXN_RECORD_PREFIX = b"\0decision/"
-"""The key prefix of transaction records."""
+"""The prefix of the internal keys that store whether each transaction committed or aborted."""
 TXN_RECORD_TYPE = "application/x-kvstore-decision"
 BUSY = NodeOverloaded(0.05)
 """The outcome when another transaction holds the key or another write interfered. The caller can retry almost at once.
@@ -50,19 +50,21 @@ class TxnAttempt(Struct, frozen=True, array_like=True):
     """Identifies one attempt to run a transaction."""
 
     record_key: bytes
-    """The key of the transaction record. All attempts and all retries of one request use the same key."""
+    """The internal key that stores the transaction's outcome. All attempts and retries of one request share this key.
+    """
     number: int
-    """A random attempt id. The lowest bit is set if the attempt has priority."""
+    """A random id for this attempt of the transaction. The lowest bit is set if the attempt has priority over others.
+    """
     node_id: int
-    """The id of the node that coordinates the attempt."""
+    """The id of the node that coordinates this attempt of the transaction."""
     began_ms: int
-    """The start time of the attempt in Unix milliseconds, by the coordinator's ballot clock."""
+    """When the transaction attempt started, in Unix milliseconds by the coordinating node's clock for Paxos ballots."""
 
     @property
     def has_priority(self) -> bool:
-        """Return True if the attempt holds the priority lock, and so waits for all its keys at once.
+        """Return True if this transaction attempt has priority over others that compete for the same keys.
 
-        Priority affects only speed, never correctness.
+        Such an attempt waits for all its keys at once. Priority affects only speed, never correctness.
         """
         return bool(self.number & 1)
 
@@ -72,8 +74,10 @@ class Intent(Struct, frozen=True, array_like=True):
 
     attempt: TxnAttempt
     version: int
-    """The ballot under which the intent was first proposed, which is also the version of `after`. A delayed duplicate
-    of the WriteIntent produces a different version.
+    """The version that the key's new value gets if the transaction commits.
+
+    The version is the Paxos ballot under which the key was locked. So a delayed duplicate of the locking request
+    produces a different version.
     """
     before: Record
     """The key's record before the transaction."""
@@ -91,7 +95,7 @@ class _RecordOutline(Struct, array_like=True, gc=False):
 
 
 class _IntentOutline(Struct, array_like=True, gc=False):
-    """The first fields of an Intent."""
+    """The first fields of an Intent (a transaction's lock on a key), for decoding without the stored values."""
 
     attempt: Raw
     version: int
@@ -110,18 +114,19 @@ class TxnOutcome(Struct, frozen=True, array_like=True):
     number: int
     """The id of the attempt that decided the transaction."""
     versions: dict[bytes, int]
-    """The version of each committed intent, by key."""
+    """For each key, the version of the write that the transaction committed."""
     fingerprint: bytes
-    """The request's legacy fingerprint, which detects an idempotency key that is reused for another request."""
+    """A hash of the request in the format of older releases. It detects an idempotency key reused for another request.
+    """
     result: TxnApplied | OperationFailed
     """The result that is replayed when the request is retried."""
     versioned_fingerprint: bytes = b""
-    """The fingerprint of what the caller sent. Older releases ignore the field, so it is empty if one of them wrote or
-    rewrote this outcome.
+    """A hash of the request as the client sent it, which detects an idempotency key reused for another request. Older
+    releases drop the field, so it is empty if one of them stored this outcome.
     """
 
     def version_of(self, attempt: TxnAttempt, key: bytes) -> int:
-        """Return the version of the intent that `attempt` committed at `key`, or NONE if it committed none."""
+        """Return the version that this attempt of the transaction committed at `key`, or NONE if it committed none."""
         return self.versions.get(key, NONE) if attempt.number == self.number else NONE
 
 
@@ -130,10 +135,10 @@ class TxnRecord(Struct, frozen=True, array_like=True):
 
     outcome: TxnOutcome | None = None
     aborted: tuple[int, ...] = ()
-    """The ids of the attempts that were aborted and must never commit."""
+    """The ids of the transaction's attempts that were aborted and must never commit."""
     kept_until_ms: int = 0
     has_open_intents: bool = False
-    """True while a committed intent may still be unresolved. The transaction record does not expire during that time.
+    """True while the committed transaction may still have keys locked. Its stored outcome does not expire until then.
     """
 
     def record(self, ballot: int) -> Record:
@@ -144,21 +149,24 @@ class TxnRecord(Struct, frozen=True, array_like=True):
 
 
 class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
-    """Locks a key by replacing its value with an intent, if the key has no intent and all the operations succeed."""
+    """Locks a key for a transaction, if the key is not locked yet and all the transaction's operations on it succeed.
+
+    The lock is an Intent, which is stored in place of the value and holds both the old and the new value.
+    """
 
     attempt: TxnAttempt
     operations: tuple[AtomicOperation, ...]
     waits: bool = False
-    """True to wait until another transaction's intent on the key is resolved, instead of failing at once."""
+    """True to wait until another transaction unlocks the key, instead of failing at once."""
     holds_other_keys: bool = False
-    """True if the attempt has already locked other keys. Such an attempt may be blocking others, so it is served first.
-    """
+    """True if the transaction has already locked other keys. It may be blocking others, so it is served first."""
     now_ms: int = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """Return the record that holds the intent, or None if the key is locked or an operation fails.
+        """Return the record that locks the key for the transaction, or None if the key is locked or an operation fails.
 
-        For an absent key, the caller passes a tombstone whose version is the GC watermark as `base`.
+        `base` must not be None. For an absent key, pass a tombstone with the version up to which tombstones were
+        purged.
         """
         assert base is not None
         if is_intent(base) or not isinstance(evaluated := evaluate(self.operations, base, ballot), Evaluated):
@@ -173,22 +181,22 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
 
 
 class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
-    """Unlocks a key by replacing the attempt's intent with the new value if it was committed, or else the old value."""
+    """Unlocks a key that a transaction locked, leaving the new value after a commit and the old one after an abort."""
 
     attempt: TxnAttempt
     committed: int = NONE
-    """The version of the intent that was committed (TxnOutcome.version_of), or NONE to roll back."""
+    """The version that the transaction committed for this key (TxnOutcome.version_of), or NONE to roll back."""
     now_ms = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """Return the record that replaces the intent, or None if the attempt has no intent on the key."""
+        """Return the key's record after it is unlocked, or None if this transaction attempt has not locked the key."""
         if base is None or (intent := intent_of(base)) is None or intent.attempt != self.attempt:
             return None
         record = intent.after if intent.after is not None and self.commits(intent) else intent.before
         return record.with_ballot(ballot, weak=False).with_fences(base.fences)
 
     def commits(self, intent: Intent) -> bool:
-        """Return True if `intent` is exactly the intent that the transaction committed."""
+        """Return True if the transaction committed exactly this pending write, and not a delayed duplicate of it."""
         return intent.version == self.committed
 
 
@@ -206,8 +214,8 @@ class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the updated transaction record, or None if nothing changes.
 
-        The record of an attempt that lost is kept until the attempt is too old to commit. If the record expired sooner,
-        the attempt could still win.
+        If the attempt does not commit, the record is kept until the attempt is too old to commit. If the record expired
+        sooner, a delayed commit of the attempt could still succeed.
         """
         if is_intent(base):  # A batch of idempotent writes has locked this transaction record.
             return None
@@ -226,16 +234,16 @@ class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
         return None if updated == current else updated.record(ballot)
 
     def is_too_late(self, ballot: int) -> bool:
-        """Return True if the attempt is too old to commit.
+        """Return True if the transaction attempt is too old to commit.
 
-        The age is measured by the ballot and not by a clock. The ballot is above every expired transaction record at
-        this key, even if the proposer was paused for a long time.
+        The age is measured by the timestamp of the Paxos ballot and not by a clock. That is safe even if the proposer
+        was paused for a long time, because the ballot must be above every expired transaction record at this key.
         """
         return unix_ms_of(ballot) > self.attempt.began_ms + COMMIT_MS_MAX
 
 
 class AllowExpiry(Struct, frozen=True, array_like=True, tag=8):
-    """Lets a transaction record expire, after all the intents that attempt `number` committed have been resolved."""
+    """Lets the stored outcome of a committed transaction expire, after all its keys have been unlocked."""
 
     number: int
     now_ms = 0
@@ -257,9 +265,9 @@ _NIL = Raw(_encode(None))
 
 
 def blocks_other_writes(change: object) -> bool:
-    """Return True if the change belongs to a transaction that holds keys locked.
+    """Return True if the write belongs to a transaction that holds keys locked.
 
-    Admission control never rejects such a change, because the keys would stay locked and make the overload worse.
+    Admission control never rejects such a write, because the keys would stay locked and make the overload worse.
     """
     return (
         change.holds_other_keys
@@ -269,21 +277,21 @@ def blocks_other_writes(change: object) -> bool:
 
 
 def intent_of(record: Record | None) -> Intent | None:
-    """Decode the intent in `record`, or return None if it holds no intent. The record must include its value."""
+    """Decode the transaction lock (intent) that `record` holds, or return None. The record must include its value."""
     return _decode_intent(record.value or b"") if record is not None and is_intent(record) else None
 
 
 def locks_absent_key(record: Record) -> bool:
-    """Return True if the key had no value before this intent. This is cheaper than decoding the whole intent."""
+    """Return True if the key had no value before a transaction locked it. Only the start of the record is decoded."""
     return _decode_outline(record.value or b"").before.value == _NIL
 
 
 def txn_record_of(record: Record | None) -> TxnRecord:
-    """Decode the transaction record in `record`. Return an empty TxnRecord if the key is absent or holds an intent."""
+    """Decode a transaction's stored state from `record`. Return an empty TxnRecord if the key is absent or locked."""
     return _decode_txn_record(record.value) if record and record.value and not is_intent(record) else TxnRecord()
 
 
 def visible_record(record: Record | None) -> Record | None:
-    """Return the record as it was before any unresolved transaction: an intent is replaced by the key's old value."""
+    """Return the key's old record if a transaction has locked the key, and otherwise `record` itself."""
     intent = intent_of(record)
     return record if intent is None else intent.before

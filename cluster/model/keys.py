@@ -13,6 +13,6 @@ three characters, so two keys of this length still fit aiohttp's limit of 8,190 
 Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 
 REGISTER_PREFIX = b"\0"
-"""The first byte of every internal key (a register), such as the key of a lock. Application keys cannot contain it."""
+"""The first byte of every internal key, such as the key of a lock. Application keys cannot contain this byte."""
 TOKENS_KEY = REGISTER_PREFIX + b"tokens"
 """The internal key that stores the access tokens. Every node that requires authentication polls this key."""

@@ -23,8 +23,9 @@ DIGITS_MAX = 1_000
 """The maximum number of digits in a counter. The time to parse a number grows with the square of its length."""
 COUNTER_TYPE = "text/plain; charset=utf-8"
 LOGGED_VALUE_BYTES_MAX = 256
-"""The largest previous value, with its content type, that a getset with a request id returns. The result stays in the
-key's request log, and the log is sent with every later write of the key."""
+"""The largest previous value, including its content type, that a getset with an idempotency key can return. The result
+is stored with the key so that a retry can replay it, and is sent with every later write of the key.
+"""
 _INTEGER = re.compile(rb"\s{0,8}[-+]?[0-9]{1,%d}\s{0,8}" % DIGITS_MAX)
 _ABSENT = Record(NONE, NONE, False, None)
 
@@ -182,7 +183,10 @@ def evaluate(operations: Iterable[AtomicOperation], base: Record | None, version
 
 
 def with_lineage(record: Record, base: Record | None, operations: Sequence[AtomicOperation]) -> Record:
-    """Return `record`, which the operations produced from `base`, marked with the writes that it derives from."""
+    """Return `record`, annotated with the versions of the earlier writes from which the operations computed it.
+
+    `base` is the record that the operations were applied to.
+    """
     if not any(operation.reads for operation in operations):
         return record
     return record.derived_from(base, keeps_value=is_touch_only(operations))
@@ -194,7 +198,7 @@ def is_touch_only(operations: Iterable[AtomicOperation]) -> bool:
 
 
 def fits_request_log(value: bytes | None, content_type: str) -> bool:
-    """Return True if the value is small enough to be stored in the key's request log as the result of a getset."""
+    """Return True if a getset's previous value is small enough to be stored with the key, for replay to a retry."""
     return value is None or len(value) + len(content_type) <= LOGGED_VALUE_BYTES_MAX
 
 

@@ -18,12 +18,13 @@ from hashlib import blake2b
 from itertools import islice
 
 _CHOICES_MAX = 4
-"""The number of equally good candidates from which the hash scores pick one. Four are enough to mix the replica sets,
-and the limit keeps the cost constant in a cluster of a thousand nodes.
+"""When a replica is placed, the number of equally good candidates from which a hash picks one. Four are enough to
+spread replicas well, and the limit keeps the cost constant in a cluster of a thousand nodes.
 """
 
 _ONE_REPLICA = 1 << 32
-"""One replica in the fixed-point unit of shares. Shares are integers, so that every machine rounds them the same way.
+"""The fixed-point number that stands for one replica when a node's fair share of replicas is computed. Integers are
+used so that every machine rounds the same way.
 """
 
 
@@ -79,9 +80,9 @@ def rebalance_replica_sets(
 
 
 class _ZoneLimits:
-    """The minimum and maximum number of replicas that each zone may have in one replica set.
+    """The minimum and maximum number of one partition's replicas that each availability zone may hold.
 
-    The limits match what replica_set() produces: each zone with enough nodes has `level` replicas or one more.
+    The limits match what replica_set() produces: among zones with enough nodes, the counts differ by at most one.
     """
 
     def __init__(self, zones: Mapping[str, str], replicas: int) -> None:
@@ -97,7 +98,7 @@ class _ZoneLimits:
         return Counter({zone: min(size, level) for zone, size in self._sizes.items()})
 
     def is_flexible(self, name: str) -> bool:
-        """Return True if the node's zone may have more replicas in one replica set than in another."""
+        """Return True if the node's zone may hold more replicas of some partitions than of others."""
         return self._minimum[self.zones[name]] < self._maximum[self.zones[name]]
 
     def allowed_additions(self, names: Collection[str], candidates: Iterable[str]) -> Iterator[str]:
@@ -140,7 +141,7 @@ class _ZoneLimits:
 
 
 class _Layout:
-    """Holds the replica sets during rebalancing, and tracks how far each node is above its fair share."""
+    """Holds each partition's replicas while a rebalancing is planned, and each node's excess over its fair share."""
 
     def __init__(self, sets: Sequence[Sequence[str]], limits: _ZoneLimits, joining: frozenset[str]) -> None:
         self.sets = [[name for name in dict.fromkeys(names) if name in limits.zones] for names in sets]
@@ -200,9 +201,10 @@ class _Layout:
         return kept
 
     def _move_one_replica(self, receivers: set[str]) -> str | None:
-        """Move a replica to the least loaded receiver from the most loaded node that can give one.
+        """Move one replica from the most loaded node that can give one to the least loaded node in `receivers`.
 
-        Return the name of the donor. If no node can give one, remove the receiver from `receivers` and return None.
+        Return the name of the node that gave the replica. If no node can give one, remove the receiving node from
+        `receivers` and return None.
         """
         receiver = next(filter(receivers.__contains__, self._emptiest_first))
         for donor in reversed(self._emptiest_first):
@@ -247,9 +249,10 @@ class _Layout:
 
 
 def _order_by_preference(before: Sequence[Sequence[str]], after: Sequence[Sequence[str]]) -> list[tuple[str, ...]]:
-    """Return the new replica sets in their previous order, with new nodes last.
+    """Order each partition's replicas after a rebalancing: remaining nodes keep their order, and new nodes go last.
 
-    In the sets that changed, the first position (the primary) is then spread evenly over the nodes.
+    The first replica is the primary. In partitions whose replicas changed, that role is then spread evenly over the
+    nodes.
     """
     sets = [
         [name for name in dict.fromkeys([*old, *new]) if name in new] for old, new in zip(before, after, strict=True)

@@ -63,9 +63,10 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 ALWAYS = Condition()
 
 FENCES_MAX = 100
-"""The maximum number of locks for which one key stores fencing tokens. The tokens are part of every promise, accept and
-database row of the key, and take 26 KB with the longest lock names. An application only reaches this limit if it
-generates a new lock name each time.
+"""The maximum number of locks for which one key stores fencing tokens.
+
+The fencing tokens are stored and sent with the key in every Paxos round, and take 26 KB with the longest lock names. An
+application only reaches this limit if it generates a new lock name each time.
 """
 
 
@@ -95,8 +96,8 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
     fence: FencingToken | None = None
     """The fencing token of the lock that protects the write. Only strong writes may have one."""
     queue_ticket: NonNegativeInt64 = 0
-    """The ticket from the Conflict of the previous attempt, if this write is a retry. Among competing conditional
-    writes, the client that has been retrying longest goes first.
+    """The client's place in the queue for a contended key, as returned by its previous failed compare-and-set. Among
+    competing conditional writes, the client that has been retrying longest goes first.
     """
     request_id: RequestId | None = None
     """Identifies a strong write across retries, so that it is applied at most once (protocol/retries.py)."""
@@ -112,8 +113,8 @@ class ReadRequest(msgspec.Struct, frozen=True, gc=False):
     key: bytes
     level: Level
     needed: int
-    """The number of replicas that must reply (consistency.quorum_size). For a fenced read, the number of replicas that
-    must have the fencing token on disk.
+    """The number of replicas that must reply (consistency.quorum_size). If the read carries a fencing token, this is
+    the number of replicas that must have that token on disk.
     """
     timeout_s: float
     fence: FencingToken | None = None
@@ -175,8 +176,8 @@ class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     too_many_fences: bool = False
     """True if the request was rejected because the key already stores fencing tokens for FENCES_MAX other locks."""
     queue_ticket: NonNegativeInt64 = 0
-    """A ticket that gives the retry priority, after another client wrote first. The value is 0 if a ticket would not
-    help.
+    """A queue ticket that the client sends with its retry, so that the retry goes before later competitors for the key.
+    The value is 0 if a ticket would not help.
     """
 
 
@@ -196,7 +197,9 @@ class ReplicasUnavailable(msgspec.Struct, frozen=True, array_like=True, gc=False
     got: int
     replicas: tuple[str, ...]
     reason: str = ""
-    """If the problem is on the node that received the request: a message that says what is wrong and what to do."""
+    """A message that says what is wrong and what to do. It is set only if the node that received the request is the
+    cause.
+    """
 
 
 class VersionMissing(ReplicasUnavailable, frozen=True, gc=False):
@@ -229,7 +232,9 @@ class Unknown(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     replicas: tuple[str, ...]
     version: int | None
     is_id_reused: bool = False
-    """True if the write was refused because its request id belongs to a different operation."""
+    """True if the write was refused because its request id (idempotency key) was already used for a different
+    operation.
+    """
 
 
 class TimedOut(msgspec.Struct, frozen=True, array_like=True, gc=False):

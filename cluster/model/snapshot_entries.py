@@ -1,4 +1,4 @@
-"""The entry that a snapshot has for each key, and the marker of a restore. Both formats are stored on disk."""
+"""The stored formats of one key in a snapshot, and of the marker that says that a backup was restored."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ class SnapshotEntry(Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def from_record(cls, key: bytes, record: Record) -> SnapshotEntry:
-        """Create the entry for a record, leaving out the fields that can differ between replicas."""
+        """Create the snapshot entry for a key's record, leaving out the fields that can differ between replicas."""
         return cls(key, record.version, record.value, record.content_type, record.expires_at_ms, record.fences)
 
     def to_record(self, ballot: int) -> Record:
-        """Convert the entry to a record whose ballot and version are both `ballot`."""
+        """Convert the snapshot entry to a replica's record, with `ballot` as both its Paxos ballot and its version."""
         return Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, self.fences)
 
     @property
@@ -52,5 +52,7 @@ class RestoreMarker(Struct, frozen=True):
 
     @classmethod
     def decode(cls, value: bytes | None) -> RestoreMarker:
-        """Decode the stored marker. For None, return the default marker, which means that there was no restore."""
+        """Decode the stored description of the last restore from backup. For None, return a marker that means "no
+        restore".
+        """
         return cls() if value is None else msgpack.decode(value, type=cls)

@@ -45,7 +45,7 @@ from kvstore.storage.record import Record, ReplicaState
 
 
 class AcceptorDecision(msgspec.Struct, frozen=True, gc=False):
-    """The acceptor's new state and reply. The reply may be sent only after `state` and `displaced` are on disk."""
+    """A Paxos acceptor's new state and its reply. The reply may be sent only after the other fields are on disk."""
 
     state: ReplicaState
     """The new state of the key. If nothing changed, this is the same object that was passed in."""
@@ -99,7 +99,10 @@ class Acceptor:
         return AcceptorDecision(ReplicaState(promised, record), reply, displaced)
 
     def accept_again(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
-        """Grant a duplicate accept, and apply its next ballot, fencing tokens and request log."""
+        """Confirm a Paxos accept for the record that the replica already holds.
+
+        The duplicate may still add something: a promise for the next ballot, fencing tokens, or request ids.
+        """
         assert state.record is not None, "a replica that holds the ballot has a record"
         if state.version != message.record.version:
             return AcceptorDecision(
@@ -114,11 +117,11 @@ class Acceptor:
         )
 
     def restore(self, state: ReplicaState, record: Record | None, promised: int) -> AcceptorDecision:
-        """Install a record that recovery committed on the other replicas, in place of the state that this replica lost.
+        """Install a record that was recovered from the other replicas after this replica lost its data.
 
-        This does not bypass the acceptor's rule. The replica takes no part in the key's protocol until the result is on
-        disk, and `promised` is above every promise that the replica may have lost. If the replica holds a record with a
-        higher ballot, that record is valid and is kept.
+        The usual Paxos check is not needed here, for two reasons. The replica does not vote on the key until the result
+        is on disk, and `promised` is above every promise that the replica may have lost. If the replica holds a record
+        with a higher ballot, that record is valid and is kept.
         """
         held = state.record
         if record is None or (held is not None and held.ballot >= record.ballot):
@@ -139,7 +142,11 @@ class Acceptor:
         )
 
     def refuse_below_barrier(self, state: ReplicaState, message: Accept, barrier: int) -> AcceptorDecision | None:
-        """Refuse a new record whose ballot is at or below a committed GC barrier. Return None for any other accept."""
+        """Refuse a new record that is so old that tombstone GC may already have purged a later deletion of its key.
+
+        `barrier` is the ballot up to which tombstones may be purged. Return None if the record's ballot is higher, or
+        if the replica already holds the record.
+        """
         if message.record.ballot > barrier or message.record.ballot == state.ballot:
             return None
         return AcceptorDecision(
@@ -147,7 +154,10 @@ class Acceptor:
         )
 
     def may_accept(self, state: ReplicaState, message: Accept) -> bool:
-        """Return True if the Paxos rule allows the accept, and the accept need not yield to a strong proposer."""
+        """Return True if the Paxos rule allows the accept.
+
+        A weak write that is marked as `yielding` is also refused while a strong write of the key may be in progress.
+        """
         ballot = message.record.ballot
         accepted = state.record.ballot if state.record is not None else NONE
         if message.yielding and state.promised > accepted:
@@ -163,11 +173,14 @@ class Acceptor:
         return record.with_fences(other.fences)
 
     def with_requests_of(self, record: Record, earlier: Record) -> Record:
-        """Return `record` with the request ids from the log of `earlier` that its proposer could not know (rule 6)."""
+        """Return `record` with the request ids of the record `earlier` added, so that retries are still recognised.
+
+        A proposer that skipped the Paxos prepare phase could not know those ids.
+        """
         return record.with_inherited_requests(earlier)
 
     def sender_knew_fences_and_requests(self, message: Accept, record: Record) -> bool:
-        """Return True if the accept contained all the fencing tokens and logged requests of the stored `record`."""
+        """Return True if the incoming write contained all the fencing tokens and request ids of the stored `record`."""
         if record.requests is not message.record.requests and record.requests != message.record.requests:
             return False
         return record.fences is None or self.with_fences_of(message.record, record) is message.record

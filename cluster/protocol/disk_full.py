@@ -27,7 +27,7 @@ def needs_disk_space(key: bytes, record: Record, held: Record | None) -> bool:
 
 
 def change_needs_disk_space(key: bytes, change: Change | Compute) -> bool:
-    """Return True if a replica with a full disk would refuse the record that this change produces."""
+    """Return True if a replica with a full disk would refuse this write."""
     if key.startswith(REGISTER_PREFIX):
         return False
     if isinstance(change, Merge):

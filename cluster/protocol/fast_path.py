@@ -1,6 +1,6 @@
-"""Builds the accept of a strong write directly, for the common cases that need no Proposer.
+"""Builds the Paxos accept message of a strong write directly, for the common cases that need no Proposer.
 
-Each function returns the same accept that Proposer.run() would send first.
+Each function returns the same message that Proposer.run() would send first.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _FAST_PATH_CHANGES = PutChange | Compute | TransactionStep
 
 
 def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int) -> Accept | None:
-    """Return the accept for a change that can use a prepared ballot directly, or None if it needs a full protocol run.
+    """Return the Paxos accept for a write under a ballot that was promised in advance, or None if a full run is needed.
 
     Sending the accept uses up the ballot. If no majority grants it, the caller must continue with Proposer.resume().
     """
@@ -44,18 +44,19 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
 
 
 def is_plain_promise(reply: PeerReply) -> bool:
-    """Return True if the reply is a promise whose record has no fencing tokens, so a plain put can ignore the record.
+    """Return True if the reply is a Paxos promise whose record has no fencing tokens.
 
-    A replica would keep its tokens anyway (rule 5 in acceptor.py), but its record would then differ from the proposed
-    one.
+    An unconditional put can ignore such a record. If the record had fencing tokens, the replica would keep them, and
+    would then store a different record from the one that was proposed.
     """
     return type(reply) is Promised and (reply.record is None or reply.record.fences is None)
 
 
 def accept_after_promises(key: bytes, put: PutChange, ballot: int, next_ballot: int) -> Accept:
-    """Return the accept for a plain put, after a majority has replied with promises that satisfy is_plain_promise().
+    """Return the Paxos accept for an unconditional put, without looking at the key's current record.
 
-    Sending the accept uses up the ballot. If no majority grants it, the caller must continue with Proposer.resume().
+    Any promises for `ballot` must satisfy is_plain_promise(). Sending the accept uses up the ballot. If no majority
+    grants it, the caller must continue with Proposer.resume().
     """
     record = put.apply(None, ballot)
     assert record is not None, "a plain put has no condition and no fence"
@@ -65,7 +66,7 @@ def accept_after_promises(key: bytes, put: PutChange, ballot: int, next_ballot: 
 
 
 def tombstone_for_absent_key(change: Change | Compute, ballot: int, watermark: int) -> Record | None:
-    """Return the tombstone that a write of an absent key is applied to, or None if the change needs no tombstone.
+    """Return a tombstone that stands in for an absent key while a write is evaluated, or None if the write needs none.
 
     ReadBack.with_reader_fence explains the version of the tombstone.
     """

@@ -14,16 +14,18 @@ from kvstore.storage.ballot import NONE, Ballot
 
 
 class RememberedState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What one member remembers about another member, which lets that member detect that it has lost stored state."""
+    """What a node remembers about a peer's data directory. The peer uses this to detect that it has lost data."""
 
     incarnation: str
-    """The id of the data directory that the member last used as a full member."""
+    """The id of the data directory that the peer last used while it was a full member of the cluster."""
     commit_sequence: int
-    """The highest commit sequence number that the member reported before its current process started."""
+    """The highest disk commit number that the peer reported before its latest restart."""
     is_superseded: bool = False
-    """True if another process has started as this member since, so two processes use copies of one data directory."""
+    """True if a newer process has started as the same node, which means that two copies of its data directory are in
+    use.
+    """
     was_recovering: bool = False
-    """True if another process of this member was recovering from state loss when it was last heard from."""
+    """True if another process of the same node was still recovering lost data when it was last heard from."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=29):
@@ -38,11 +40,15 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     ballot: Ballot = NONE
     """An upper bound for all ballots that the replying node has generated or seen."""
     is_history_durable: bool = True
-    """True if the replying node has stored on disk which data directory the sender uses or used. Until then the node
-    could forget this heartbeat, so its claim to remember nothing about the sender does not count.
+    """True if the replying node has stored on disk which data directory the heartbeat's sender uses or used.
+
+    If False, a restart could make the replying node forget the sender. So the sender must not take "never heard of you"
+    as proof that it is new.
     """
     history_quality: int = 0
-    """How reliable the replying node's memory of the sender is. The values are defined in recovery/startup_check.py."""
+    """How far the heartbeat's sender can trust what the replying node remembers about its data directory. The values
+    are defined in recovery/startup_check.py.
+    """
     protocol: int = STATIC_MEMBERSHIP_PROTOCOL
     """The highest protocol version that the replying node supports."""
     restore_state: int = 0

@@ -31,7 +31,9 @@ LockStepOutcome = (
 
 
 class WaiterEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Describes a client that waits for a lock, as exchanged between the lock proxy and the lock manager."""
+    """Describes a client that waits for a lock, in messages between the client's node and the node that manages the
+    lock.
+    """
 
     key: LockKey
     node_id: int
@@ -65,11 +67,11 @@ class LockQueueReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class LockWaiterReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
-    """The lock proxy's reply about one waiter."""
+    """The reply from a waiting client's node to the node that manages the lock."""
 
     yes: bool | None
-    """For LockConfirm, whether the client is still waiting. For LockOffer, whether the client received the grant. None
-    means that the proxy cannot tell, because its node has restarted or the wait ended long ago.
+    """For LockConfirm, whether the client is still waiting for the lock. For LockOffer, whether the client received the
+    lock. None means that the client's node cannot tell, because it has restarted or the wait ended long ago.
     """
 
 
@@ -105,7 +107,7 @@ class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41
 
 
 class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
-    """Asks the lock manager to renew or release the grant that belongs to a token."""
+    """Asks the node that manages a lock to renew or release it for the holder that the secret `token` identifies."""
 
     reply_type: ClassVar[type] = LockStepReply
     key: LockKey
@@ -131,9 +133,9 @@ class LockWithdraw(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
 
 
 class InspectLocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45):
-    """Asks the lock manager for the queue length and the remaining leases of some locks.
+    """Asks the node that manages some locks for their queue lengths and remaining lease times.
 
-    Each lock's key comes with the value that the sender has just read from the lock's register.
+    Each lock's key comes with the lock's stored state, which the sender has just read.
     """
 
     reply_type: ClassVar[type] = InspectLocksReply
@@ -141,14 +143,14 @@ class InspectLocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
 
 
 class LockConfirm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=46):
-    """Asks the lock proxy whether a client is still waiting, before the lock is granted to that client."""
+    """Asks a client's node whether the client is still waiting, before the lock is granted to that client."""
 
     reply_type: ClassVar[type] = LockWaiterReply
     number: int
 
 
 class LockOffer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=47):
-    """Tells the lock proxy that a waiter has been granted the lock, so that the proxy can respond to the client."""
+    """Tells a waiting client's node that the client has been granted the lock, so that the node can respond to it."""
 
     reply_type: ClassVar[type] = LockWaiterReply
     number: int

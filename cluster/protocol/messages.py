@@ -51,8 +51,8 @@ class DigestReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30
     """The reply to DigestRead: the ballot of each key's record on the replica's disk, in the order of the request."""
 
     ballots: list[int]
-    """One ballot per key: NONE if there is no record, or UNKNOWN_BALLOT if the replica could not reply without waiting.
-    The sender then reads that key separately.
+    """The Paxos ballot of each key's record, or NONE if there is no record. UNKNOWN_BALLOT means that the replica could
+    not reply without waiting, so the requester must read that key separately.
     """
     entries: tuple[ScanEntry, ...] = ()
     """The records of the keys with the sizes of their values, but without the values. Set only for `wants_sizes`."""
@@ -63,36 +63,41 @@ class Promised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
 
     record: Record | None
     watermark: Ballot = NONE
-    """The GC watermark, if the replica has no record. No write up to this ballot may be committed again."""
+    """If the replica has no record of the key: the ballot up to which it has purged tombstones. No write up to this
+    ballot may be committed again.
+    """
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
     """The reply to a successful Accept: the record is on the replica's disk."""
 
     promised_next: bool
-    """True if the replica also promised the proposer's next ballot."""
+    """True if the replica also promised the proposer's next ballot, so that the key's next write can skip the prepare.
+    """
 
 
 class AcceptedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=39):
     """The reply to AcceptMany: all the records are on the replica's disk, except those listed in `skipped`."""
 
     skipped: list[int]
-    """The indexes of the accepts that the replica did not grant immediately. The sender must repeat each one
+    """The indexes of the writes in the batch that the replica did not accept at once. The sender must resend each
     separately.
     """
     unpromised: list[int]
-    """The indexes of the accepts that the replica granted without promising the next ballot."""
+    """The indexes of the writes that the replica accepted without also promising a ballot for the key's next write."""
 
 
 class PromisedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """The reply to PrepareMany: the replica has promised all the ballots, except those listed in `skipped`."""
 
     skipped: list[int]
-    """The indexes of the prepares that the replica did not grant, or whose keys have fencing tokens. The sender must
-    repeat each one separately.
+    """The indexes of the Paxos prepares in the batch that the sender must resend separately. The replica either did not
+    grant them, or their keys have fencing tokens.
     """
     summaries: list[RecordSummary] | None = None
-    """One record summary per prepare, if the request had `wants_summaries`. Older nodes send None."""
+    """For each key, a summary that identifies the replica's record. None if not requested, or if the replica is too
+    old.
+    """
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
@@ -133,7 +138,10 @@ class NoReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=26):
 
 
 class ReadBackResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """The key's committed record after a ReadBack, or after a Merge whose weak write was already superseded."""
+    """The key's committed record, as returned by a proposal that wrote no new value.
+
+    The proposal was either part of a strong read, or a weak write that turned out to be superseded.
+    """
 
     record: Record | None
     replicas: tuple[str, ...]
@@ -159,7 +167,7 @@ class TxnRunningReply(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class ForwardReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
-    """The reply to Forward: the outcome of the change that was forwarded to the primary."""
+    """The reply to Forward: the outcome of the write that was forwarded to the key's primary."""
 
     outcome: ChangeOutcome
 
@@ -191,7 +199,10 @@ class ReadRecord(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """Asks a replica for the ballots of several keys' records, as far as the replica can reply without waiting."""
+    """Asks a replica which record it holds for each of several keys. The reply has only ballots, and no values.
+
+    The replica reports only what it knows without waiting.
+    """
 
     reply_type: ClassVar[type] = DigestReply
     keys: list[Key]
@@ -213,7 +224,8 @@ class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9)
     reply_type: ClassVar[type] = PromisedMany
     prepares: list[Prepare]
     wants_summaries: bool = False
-    """Asks which record each key holds, for changes that depend on it. Older nodes ignore the field."""
+    """True to ask for a short summary of each key's record, for writes that depend on the value. Older nodes ignore it.
+    """
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
@@ -229,14 +241,14 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 
 class AcceptMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Carries accepts for several keys. The replica decides each one separately."""
+    """Carries Paxos accepts (phase 2) for several keys. The replica decides each one separately."""
 
     reply_type: ClassVar[type] = AcceptedMany
     accepts: list[Accept]
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Asks the key's primary to propose a change. The primary drops the request if it arrives after its deadline."""
+    """Asks the key's primary to propose a write. The primary drops the request if it arrives after its deadline."""
 
     reply_type: ClassVar[type] = ForwardReply
     key: Key
@@ -287,7 +299,7 @@ class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50)
 
 
 class TopologyRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
-    """Wraps a Paxos request for the register in which the members choose the next topology. The key is the epoch."""
+    """Wraps a Paxos request with which the members agree on the next cluster topology. The Paxos key is the epoch."""
 
     reply_type: ClassVar[type] = object
     request: ReadRecord | Prepare | Accept
@@ -344,8 +356,8 @@ PeerResult = PeerReply | NoReply
 """The result of sending a request to a peer: a reply, or NoReply if none will arrive."""
 ReplicaRequest = ReadRecord | Prepare | Accept
 Respond = Callable[[int, PeerReply], None]
-"""A callback that receives a request's token and its reply. It is called once per request, unless has_more() is true
-for the reply.
+"""A callback that sends the reply to a peer's request, given the number that identifies the request. It is called once
+per request, unless has_more() is true for the reply.
 """
 
 
@@ -355,9 +367,9 @@ def has_more(reply: PeerReply) -> bool:
 
 
 def allows_previous_epoch(request: PeerRequest) -> bool:
-    """Return True if the request may be served for a sender that is one epoch behind.
+    """Return True if the request may be served although the sender's cluster topology is one epoch out of date.
 
-    Requests whose reply is only valid for the sender's own epoch may not.
+    Some requests may not, because their reply is valid only if both nodes use the same topology.
     """
     return not isinstance(request, Heartbeat | RaisePromise | Inventory | TopologyRequest | RebalancingRequest)
 

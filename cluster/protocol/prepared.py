@@ -25,16 +25,18 @@ from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.request_log import RequestLog, request_log_digest
 
 PREPARED_MS_MAX = 60_000
-"""The maximum age of a prepared ballot. A ballot's timestamp becomes the timestamp of the version, which users see and
-which weak writes are ordered by.
+"""How long a Paxos ballot that was promised in advance stays usable. The ballot's timestamp becomes the timestamp of
+the write's version, so it must not be too old: users see it, and weak writes are ordered by it.
 """
 PREPARED_MAX = 131_072
-"""The maximum number of keys with a prepared ballot, which matches the number of small records in the record cache.
-Each takes about 250 bytes, or 32 MB in total. The next write of an evicted key needs one more round trip.
+"""The maximum number of keys for which a Paxos ballot that was promised in advance is cached.
+
+The number matches how many small records fit in the record cache. Each entry takes about 250 bytes, or 32 MB in total.
+The next write of an evicted key needs one more round trip.
 """
 EVICTION_BATCH = 1_024
-"""The number of prepared ballots that are evicted together. Evicting one at a time is slow, because a dict has to skip
-over all deleted entries to find its oldest one.
+"""The number of entries that are evicted together from the cache of promised ballots. Evicting one at a time is slow,
+because a dict has to skip over all deleted entries to find its oldest one.
 """
 
 
@@ -44,20 +46,24 @@ class PreparedBallot(NamedTuple):
     ballot: int
     base: Record | None
     watermark: int = NONE
-    """The GC watermark, if there is no record. The key may have been deleted and purged up to this ballot."""
+    """If the key has no record: the ballot up to which tombstones were purged. The key may have been deleted before
+    then.
+    """
 
 
 RecordSummary = tuple[int, int, int]
-"""Identifies the record that a replica held when it promised, as (ballot, digest of the request log, GC watermark)."""
+"""Identifies a replica's record without its value, as (ballot, hash of the key's recent request ids, ballot up to which
+tombstones were purged).
+"""
 
 
 def summary_of(record: Record | None, watermark: int) -> RecordSummary:
-    """Return the summary that a replica sends in place of its record. The record must have no fencing tokens."""
+    """Return the short id that a replica sends in place of its record. The record must have no fencing tokens."""
     return (NONE, 0, watermark) if record is None else (record.ballot, request_log_digest(record.requests), NONE)
 
 
 def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[RecordSummary]) -> PreparedBallot | None:
-    """Return the prepared ballot if the majority that promised it holds the same record as this node's replica.
+    """Return `ballot` with this node's record of the key, if all the replicas that promised it hold that same record.
 
     The replicas then need not send their values. Return None if any of them holds something else.
     """
@@ -73,7 +79,7 @@ def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Rec
 
 
 class PreparedBallots:
-    """A bounded cache of the prepared ballot of each key. The oldest entries are evicted first."""
+    """Caches, for each key, a Paxos ballot that a majority promised in advance. The oldest is evicted first."""
 
     def __init__(
         self, own_state: Callable[[bytes], ReplicaState | None], expired_up_to: Callable[[], int] = lambda: NONE
@@ -87,8 +93,10 @@ class PreparedBallots:
         self.own_state = own_state
         self.expired_up_to = expired_up_to
         self._ballots: dict[bytes, tuple[int, int, int, RequestLog | None]] = {}
-        """For each key: the prepared ballot, then the ballot, the digest of the fencing tokens and the request log of
-        its base record. A key without a record has its GC watermark in place of the digest.
+        """For each key, the promised ballot and three fields that identify the key's record at the time of the promise.
+
+        The three fields are the record's ballot, the hash of its fencing tokens, and its log of request ids. For a key
+        without a record, the hash is replaced by the ballot up to which tombstones were purged.
         """
 
     def put(self, key: bytes, ballot: int, base: Record | None, watermark: int = NONE) -> None:
@@ -102,7 +110,8 @@ class PreparedBallots:
             self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences), base.requests)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
-        """Remove and return the key's prepared ballot, or return None if it is missing, expired or out of date.
+        """Remove and return the ballot that was promised in advance for the key, or None if it is missing or out of
+        date.
 
         A caller that takes many ballots can call expired_up_to() once and pass the result.
         """
@@ -119,5 +128,5 @@ class PreparedBallots:
         return PreparedBallot(entry[0], record)
 
     def clear(self) -> None:
-        """Discard all prepared ballots. This is required whenever the topology epoch changes."""
+        """Discard all ballots that were promised in advance. This is required whenever a key's replicas change."""
         self._ballots.clear()

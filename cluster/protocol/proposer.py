@@ -70,19 +70,19 @@ from kvstore.storage.record import Record, is_intent
 
 
 class Chosen(msgspec.Struct, frozen=True, gc=False):
-    """Reports that a majority of replicas has accepted the record that the change produced."""
+    """Reports that a write is committed, because a majority of replicas has accepted its record."""
 
     record: Record
     node_ids: tuple[int, ...]
     """The replicas that are known to have the record on disk."""
     base: Record | None = None
-    """The record that the change was applied to. Set only if the change went through a full protocol run."""
+    """The key's record before the write. Set only if the write went through a full Paxos run, and not the fast path."""
 
 
 class ChangeRejected(msgspec.Struct, frozen=True, gc=False):
-    """Reports that the change does not apply to `record`, which is committed on a majority of replicas.
+    """Reports that a proposal wrote no new value, for example because its condition was false on `record`.
 
-    If the key's value has expired, `record` is its tombstone.
+    `record` is committed on a majority of replicas. If the key's value has expired, `record` is its tombstone.
     """
 
     record: Record | None
@@ -90,12 +90,14 @@ class ChangeRejected(msgspec.Struct, frozen=True, gc=False):
 
 
 class Uncertain(msgspec.Struct, frozen=True, gc=False):
-    """Reports an unknown outcome: the change may have been applied with this version, or may be applied later."""
+    """Reports an unknown outcome: the write may have been applied with this version, or may be applied later."""
 
     version: int
     node_ids: tuple[int, ...]
     is_id_reused: bool = False
-    """True if the change was never proposed, because the key's log has its request id for a different operation."""
+    """True if the write was never proposed, because its request id was already used for a different operation on the
+    key.
+    """
 
 
 Steps = Generator[SendRequest | Backoff, Replies, Chosen | ChangeRejected | Uncertain]
@@ -106,7 +108,7 @@ def _no_clock() -> int:
 
 
 class Proposer:
-    """Runs CASPaxos for one change to one key. Each instance is used once.
+    """Runs CASPaxos for one write to one key. Each instance is used once.
 
     The caller may read `sent` and `may_be_applied` at any time, for example to choose the outcome after a timeout.
     """
@@ -151,24 +153,25 @@ class Proposer:
         self._request_id = retries.request_id_of(change)
         self._partition_watermark = watermark
         self.may_be_applied = False
-        """True once an accept has carried the change, or the log has shown an earlier attempt of it."""
+        """For a write with a request id: True once it was sent to the replicas, or an earlier attempt of it was found.
+        """
         self.sent: int | None = None
-        """The version of the new value, once an accept has carried it. From then on, the change must not be reported as
-        not applied.
+        """The version of the new value, once the value has been sent to the replicas. From then on, the write must not
+        be reported as not applied.
         """
         self._sent_under = NONE
-        """The lowest ballot among this proposer's accepts that may have been chosen."""
+        """The lowest Paxos ballot under which this proposer's write may already have been committed."""
         self._sent_base: Record | None = None
         self._is_idempotent = isinstance(change, TransactionStep) or self._request_id is not None
         self._watermark = NONE
-        """The highest GC watermark that the replicas reported with their latest promises."""
+        """The highest ballot up to which a replica has purged tombstones, according to the latest Paxos promises."""
         self.promised = 0
-        """The number of replicas that granted the latest prepare."""
+        """The number of replicas that granted the latest Paxos prepare."""
         self.accepted = 0
-        """The number of replicas that granted the latest accept."""
+        """The number of replicas that accepted the latest Paxos proposal."""
 
     def resume(self, accept: Accept) -> Steps:
-        """Continue a write whose accept from fast_path_accept() did not get a majority.
+        """Continue a write whose first Paxos accept, sent on the fast path, did not get a majority.
 
         The same accept is sent again first. That is safe, because a replica that already has the record just confirms
         it.
@@ -184,10 +187,10 @@ class Proposer:
         return (yield from self.run())
 
     def run(self, just_promised: tuple[int, ...] = ()) -> Steps:
-        """Yield prepares and accepts until the change is chosen, is rejected, or has an unknown outcome.
+        """Run Paxos for the write until it is committed, is rejected, or has an unknown outcome.
 
-        `just_promised` lists the replicas that promised the key's prepared ballot for this change and hold its base
-        record.
+        This generator yields the prepare and accept requests to send. If the caller has just run the prepare phase
+        itself, `just_promised` lists the replicas that promised the ballot and agree on the key's current record.
         """
         attempt = 0
         base: Record | None
@@ -250,7 +253,10 @@ class Proposer:
     def _accept(
         self, ballot: int, base: Record | None, record: Record | None
     ) -> Generator[SendRequest, Replies, Chosen | ChangeRejected | Uncertain | None]:
-        """Propose `record`, or propose `base` again if the change does not apply. Return None if a retry is needed."""
+        """Run the Paxos accept phase for the new `record`, or for the current record `base` if there is no new one.
+
+        Return None if the proposal must be retried.
+        """
         proposal = record
         if proposal is None:
             assert base is not None, "an absent key is agreed on by every majority"
@@ -269,9 +275,9 @@ class Proposer:
     def _send_accept(
         self, accept: Accept, is_new: bool
     ) -> Generator[SendRequest, Replies, Chosen | ChangeRejected | None]:
-        """Send the accept, and return None unless a majority grants it.
+        """Send a Paxos accept to the replicas. Return the result if a majority grants it, and None otherwise.
 
-        `is_new` is True if the accept carries the result of the change, and False if it carries the existing record.
+        `is_new` is True if the accept carries a new value, and False if it carries the key's existing record.
         """
         replies = yield SendRequest(accept, self.majority)
         node_ids = tuple(node_id for node_id, reply in replies if type(reply) is Accepted)
@@ -285,15 +291,18 @@ class Proposer:
         return Chosen(accept.record, node_ids, self._sent_base) if is_new else ChangeRejected(accept.record, node_ids)
 
     def note_failed_accept(self, replies: Replies) -> None:
-        """Raise the next ballot above the refusals. Despite the refusals, some replica may have accepted the value."""
+        """Make the next attempt use a higher ballot than the replicas reported when they refused this one.
+
+        Despite the refusals, some replica may have accepted the value.
+        """
         self._note_higher_ballots(replies)
 
     def is_uncertain(self, base: Record | None) -> bool:
-        """Return True if a retry cannot tell whether its earlier accept was chosen.
+        """Return True if a retry cannot tell whether the write's earlier attempt was committed.
 
-        That is the case if the retry finds a newer write from another proposer, or a GC watermark above its earlier
-        accept, since the write may have been deleted and purged. A merge is never uncertain, because applying it twice
-        has no effect.
+        That is the case if another proposer's newer write may have replaced it, or if the key may have been deleted and
+        its tombstone purged since. A re-proposed weak write is never uncertain, because applying it twice has no
+        effect.
         """
         if self.sent is None or isinstance(self.change, Merge) or self.is_own(base):
             return False
@@ -304,17 +313,17 @@ class Proposer:
         return _ballot(base) > self._sent_under or self._watermark >= self._sent_under
 
     def is_purged(self, base: Record | None) -> bool:
-        """Return True if the change merges a weak write at or below the GC watermark into an absent key.
+        """Return True if this proposal is a weak write of an absent key that is no newer than the purged tombstones.
 
-        Such a write is superseded. The watermark is ignored if the key has a record.
+        The key may have been deleted after such a write, so the write counts as superseded.
         """
         return base is None and isinstance(self.change, Merge) and self.change.record.version <= self._watermark
 
     def with_expiry_applied(self, base: Record | None) -> Record | None:
-        """Return the tombstone of `base` if its value has expired, and otherwise `base` itself.
+        """Return a tombstone if the value in `base` has expired, and otherwise `base` itself.
 
-        The later of this node's time and the coordinator's time is used. A merge ignores expiry, because it only
-        compares versions and returns no value to a client.
+        The later of this node's time and the coordinator's time is used. Expiry is ignored when a weak write is
+        re-proposed, because that only compares versions and returns no value to a client.
         """
         if base is None or not base.expires_at_ms or isinstance(self.change, Merge):
             return base
@@ -324,35 +333,36 @@ class Proposer:
 
     @property
     def _must_accept(self) -> bool:
-        """Return True for a forced ReadBack, which must run an accept under a new ballot.
+        """Return True if this proposal must run both Paxos phases under a new ballot, although it changes no value.
 
-        Its purpose is to update a replica that has promised a higher ballot, and a prepared ballot would be too low for
-        that.
+        Such a proposal repairs a replica that has promised a higher ballot. A ballot that was promised in advance would
+        be too low for that.
         """
         return isinstance(self.change, ReadBack) and self.change.force_accept
 
     def with_reader_fence(self, base: Record | None, ballot: int) -> Record | None:
-        """Return `base` with the fencing token of a fenced read added, or the same object if nothing is added."""
+        """Return `base` with the fencing token that a read carries added, or `base` itself if nothing is added."""
         return (
             self.change.with_reader_fence(base, ballot, self._watermark) if isinstance(self.change, ReadBack) else base
         )
 
     def can_confirm_by_read(self, base: Record | None, is_prepared: bool) -> bool:
-        """Return True if reading `base` from a majority proves that it is committed.
+        """Return True if reading the record `base` from a majority of replicas would prove that it is committed.
 
-        For a record with fencing tokens, a read is proof only if the record comes with this node's prepared ballot.
+        If the record has fencing tokens, a read is proof only if the record was cached with a ballot that a majority
+        promised to this node in advance.
         """
         return is_prepared or base is None or base.fences is None
 
     def is_own(self, base: Record | None) -> bool:
-        """Return True if `base` is the record that an earlier attempt of this change proposed."""
+        """Return True if `base` is the record that an earlier attempt of this same write proposed."""
         return self.sent is not None and base is not None and base.version == self.sent
 
     def _repropose_own(self, base: Record | None, ballot: int) -> Record | None:
         return base.with_ballot(ballot, base.weak) if base is not None and self.is_own(base) else None
 
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
-        """Return the record that the change produces from `base`. A retry keeps the version of the first attempt."""
+        """Return the record that the write produces from `base`. A retry keeps the version of the first attempt."""
         if base is None:
             base = tombstone_for_absent_key(self.change, ballot, self._watermark)
         record = None if self.is_purged(base) else self.change.apply(base, ballot)
@@ -364,7 +374,11 @@ class Proposer:
     def _apply_once(
         self, base: Record | None, ballot: int
     ) -> tuple[Record | None, Record | None] | retries.RequestStatus:
-        """Return the base record and the record to propose, or the request log status that forbids the change."""
+        """Apply the write to the current record `base`, unless an earlier attempt of the write was already applied.
+
+        Return the pair (current record, new record or None). Return a RequestStatus instead if the write's request id
+        was reused for another operation, or may have been applied with an unknown result.
+        """
         if self._request_id is None:
             return base, self._repropose_own(base, ballot) or self._apply(base, ballot)
         assert isinstance(self.change, PutChange | AtomicOperation)
@@ -382,7 +396,8 @@ class Proposer:
         ), None
 
     def _confirm_by_read(self, base: Record | None) -> Generator[SendRequest, Replies, tuple[int, ...]]:
-        """Check that a majority still holds `base`, before a change is rejected on the basis of a prepared ballot.
+        """Check that a majority still holds the cached record `base`, before a write is rejected because of that
+        record.
 
         A read needs no disk write, so it is tried before proposing the record again. Return the replicas that hold
         `base`, or an empty tuple if they are not a majority.
@@ -393,7 +408,7 @@ class Proposer:
         return agreed if self._votes(agreed) >= self.majority else ()
 
     def _keep_unused_ballot(self, ballot: int, base: Record | None) -> None:
-        """Cache a ballot that a majority has promised and that no accept has used, for the key's next change."""
+        """Cache a Paxos ballot that a majority promised and that is still unused, for the key's next write."""
         if base is not None:
             self._prepared.put(self.key, ballot, base)
 
@@ -411,9 +426,9 @@ class Proposer:
     def with_all_fences_and_requests(
         self, base: Record | None, promises: list[tuple[int, Record | None]]
     ) -> Record | None:
-        """Return `base` with the fencing tokens and logged requests of all the promises merged in.
+        """Return `base` with the fencing tokens and request ids from all the replicas' Paxos promises merged in.
 
-        Return the same object if the promises add nothing.
+        Return `base` itself if the promises add nothing.
         """
         if base is None:
             return None

@@ -18,12 +18,12 @@ from enum import Enum
 from kvstore.cluster.model.consistency import majority
 
 VoteCounter = Callable[[Collection[int]], int]
-"""A function that returns how many of a key's N votes the given node ids are worth."""
+"""A function that counts how many votes a group of node ids has toward a key's quorum, out of N replicas."""
 
 
 @dataclass(frozen=True, slots=True)
 class JointVotes:
-    """A VoteCounter for several replica sets at once. A group of nodes gets the lowest of its counts in those sets."""
+    """Counts quorum votes while a partition has an old and a new replica set. The lower of the two counts applies."""
 
     n: int
     sets: tuple[frozenset[int], ...]
@@ -34,7 +34,10 @@ class JointVotes:
         )
 
     def _scaled_count(self, count: int, size: int) -> int:
-        """Convert `count` votes out of `size` to votes out of N, preserving both a majority and unanimity."""
+        """Scale `count` votes in a replica set of `size` nodes to the replication factor N.
+
+        A majority stays a majority, and all votes stay all votes.
+        """
         if count < majority(size):
             return min(count, majority(self.n) - 1)
         return max(self.n - (size - count), majority(self.n))

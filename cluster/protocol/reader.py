@@ -35,7 +35,7 @@ class Agreed(msgspec.Struct, frozen=True, gc=False):
 
 
 class NeedsReadBack(msgspec.Struct, frozen=True, gc=False):
-    """Reports that a strong read could not write back its record, so the key's primary must run a ReadBack."""
+    """Reports that a strong read could not get a majority to agree, so the key's primary must run a Paxos round."""
 
 
 Steps = Generator[SendRequest | Backoff, Replies, Agreed | NeedsReadBack]
@@ -57,7 +57,10 @@ class StrongRead:
         """The record of each replica that replied in the latest round, by node id. Values may have been left out."""
 
     def run(self) -> Steps:
-        """Yield the steps of the read, and return the record that a majority holds or NeedsReadBack."""
+        """Run the strong read as a generator that yields the requests to send.
+
+        Return the record that a majority holds, or NeedsReadBack if the key's primary must decide.
+        """
         nearest = self.first[0]
         replies = yield SendRequest(
             ReadRecord(self.key, value=False), self.needed, self.first, value_from=nearest, hedge=True
@@ -126,7 +129,7 @@ class WeakRead:
         self.held: dict[int, Record | None] = {}
 
     def run(self) -> Generator[SendRequest | Backoff, Replies, NewestRecord]:
-        """Yield the steps of the read, and return the newest record once enough replicas have replied."""
+        """Yield the read requests to send, and return the newest record once enough replicas have replied."""
         replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, self.first, hedge=True)
         attempt = 0
         while True:

@@ -25,7 +25,10 @@ class PrimaryHandoffRequest(msgspec.Struct, frozen=True, array_like=True, gc=Fal
 
 
 class ListPartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
-    """The reply to ListPartition: a page of the replica's rows, and the partition's GC watermark and promise."""
+    """The reply to ListPartition: a page of the replica's rows, and two ballots that apply to the whole partition.
+
+    `watermark` is the ballot up to which tombstones were purged, and `promise` is the Paxos promise for all keys.
+    """
 
     rows: list[RowSummary]
     complete: bool
@@ -46,7 +49,7 @@ class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
 
 
 class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):
-    """The reply to FetchStates: the encoded states of the first keys of the request, and the CRC-32 of those bytes."""
+    """The reply to FetchStates: the encoded records and Paxos promises of as many keys as fit, and their CRC-32."""
 
     states: bytes
     checksum: int
@@ -62,7 +65,10 @@ class FetchStates(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54
 
 
 class RaiseWatermarks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=55):
-    """Tells a new replica that has received a whole partition to adopt the old replicas' GC watermark and promise."""
+    """Gives a new replica the old replicas' partition-wide limits, after it has received all the partition's keys.
+
+    `watermark` is the ballot up to which tombstones were purged, and `promise` is the Paxos promise for all keys.
+    """
 
     reply_type: ClassVar[type] = RebalancingAck
     partition: int
@@ -92,11 +98,11 @@ class ProgressReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
 
     health_flags: int
     is_voting: bool
-    """True if the member can vote on the next topology, because it knows which promises it has made."""
+    """True if the member can vote on the next cluster topology, because it has not lost its earlier Paxos promises."""
     is_cleaned_up: bool
     """True if the member has deleted all data of the partitions that it no longer holds."""
     is_drained: bool
-    """True if the member runs no request from an earlier epoch, and no watch depends on that epoch's replicas."""
+    """True if no request or watch on the member still depends on an earlier cluster topology."""
     unreachable: list[int]
     """The ids of the members that the replying node cannot reach."""
     pending_writes: int
@@ -113,8 +119,8 @@ class ProgressRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
     reply_type: ClassVar[type] = ProgressReply
     is_streamed: bool = False
-    """True if all partitions have been transferred. A weak write that is displaced from then on is also on the new
-    replicas.
+    """True if all moving partitions have been copied. From then on, a weak write that gets overwritten and has to be
+    re-proposed is also on the new replicas, so a leaving member need not wait for it.
     """
 
 

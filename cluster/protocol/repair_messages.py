@@ -18,14 +18,17 @@ from kvstore.storage.engine import RowSummary
 
 
 class RootsCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=31):
-    """The reply to CompareRoots: the partitions whose root hashes differ, and any GC watermarks above the sender's."""
+    """The reply to CompareRoots: the partitions whose hash tree roots differ between the two replicas.
+
+    `watermarks` lists the partitions in which the replying replica has purged tombstones up to a higher ballot.
+    """
 
     differing: list[int]
     watermarks: list[tuple[int, Ballot]]
 
 
 class LeavesCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
-    """The reply to CompareLeaves: the numbers of the hash tree leaves whose sums differ."""
+    """The reply to CompareLeaves: the numbers of the hash tree leaves whose checksums differ between the replicas."""
 
     leaves: list[int]
 
@@ -34,19 +37,20 @@ class EntriesCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     """The reply to CompareEntries: the records that only one of the two replicas has."""
 
     missing: bytes
-    """The digests from the request for which the replying replica has no record."""
+    """The hashes of the requester's records that the replying replica does not have."""
     rows: list[RowSummary]
-    """The replying replica's rows whose digests were not in the request. A long list is truncated."""
+    """The replying replica's rows that the requester does not have, judging by their hashes. A long list is truncated.
+    """
 
 
 class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """Asks a replica to compare its root hash and GC watermark of each partition with the sender's."""
+    """Asks a replica in which partitions it differs from the sender, by hash tree root or by tombstone GC progress."""
 
     reply_type: ClassVar[type] = RootsCompared
     node_id: int
     """The id of the sender."""
     roots: list[tuple[int, int]]
-    """The sender's hash sum of each whole partition, as (partition, sum) pairs."""
+    """The root checksum of each partition's hash tree on the sender, as (partition, checksum) pairs."""
     watermarks: list[tuple[int, Ballot]]
     differed: list[int] | None = None
     """The partitions in which keys differed at the sender's previous comparison with this replica, or None if there was
@@ -55,7 +59,7 @@ class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """Asks a replica which hash tree leaves of a partition have different sums from the sender's."""
+    """Asks a replica which leaves of a partition's hash tree have different checksums from the sender's."""
 
     reply_type: ClassVar[type] = LeavesCompared
     partition: int
@@ -67,9 +71,9 @@ class CompareEntries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
     reply_type: ClassVar[type] = EntriesCompared
     first: int
-    """The number of the first leaf in the range."""
+    """The number of the first hash tree leaf to compare."""
     count: int
-    """The number of leaves in the range. All of them belong to one partition."""
+    """The number of hash tree leaves to compare. All of them belong to one partition."""
     digests: bytes
 
 
@@ -108,20 +112,20 @@ class RepairPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class BarrierReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
-    """The reply to RaiseBarrier and ConfirmBarrier: says whether the member allows the proposed GC watermark."""
+    """A member's reply that says whether a partition's tombstones may be purged up to the proposed ballot."""
 
     is_clear: bool
-    """True if the member has had no displaced write, hint or running request at or below the watermark since the
-    barrier was raised.
+    """True if the member has had no undelivered or running write as old as the tombstones to purge, from the time that
+    it was asked to block such writes until now.
     """
     reason: str = ""
-    """A message that says what blocks the watermark, if `is_clear` is False."""
+    """A message that says what prevents the tombstones from being purged, if `is_clear` is False."""
     purgeable: int = 0
-    """The number of rows that the replica could purge, counted when the barrier was raised."""
+    """The number of rows that the replica could purge, counted at the start of this round of tombstone GC."""
 
 
 class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """Asks a member to start no more writes in a partition with a ballot at or below the proposed GC watermark."""
+    """Asks a member to start no more writes in a partition up to the ballot `watermark`, ahead of tombstone GC."""
 
     reply_type: ClassVar[type] = BarrierReply
     partition: int
@@ -129,7 +133,7 @@ class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class ConfirmBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
-    """Asks a member to confirm that no write at or below the proposed GC watermark appeared since RaiseBarrier."""
+    """Asks a member to confirm that no write as old as the tombstones to purge has appeared since RaiseBarrier."""
 
     reply_type: ClassVar[type] = BarrierReply
     partition: int
@@ -137,16 +141,16 @@ class ConfirmBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class Purged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=35):
-    """The reply to Purge: the new GC watermark is on disk, and the tombstones up to it are deleted."""
+    """The reply to Purge: the replica has deleted the tombstones up to the requested ballot, and stored that ballot."""
 
     rows: int
     """The number of rows that were deleted."""
 
 
 class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
-    """Tells a replica to raise a partition's GC watermark and delete the tombstones up to it.
+    """Tells a replica to delete a partition's tombstones up to the ballot `watermark`, and to remember that ballot.
 
-    The sender has verified that all replicas are identical up to the watermark, and that no member holds a pending
+    The sender has verified that all replicas are identical up to that ballot, and that no member holds an undelivered
     write that old.
     """
 
@@ -162,7 +166,9 @@ class PromiseRaised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     """The reply to RaisePromise: the replica has promised at least that ballot for every key of the partition."""
 
     watermark: Ballot
-    """The replica's GC watermark. For a key that the replica does not have, every write up to this ballot is purged."""
+    """The ballot up to which the replica has purged tombstones. If the replica lacks a key, all writes of that key up
+    to this ballot count as deleted.
+    """
 
 
 class RaisePromise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
@@ -181,7 +187,7 @@ class InventoryReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class Inventory(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
-    """Asks a replica for a page of its rows in a partition, in (hash position, key) order after `after`."""
+    """Asks a replica for a page of its rows in a partition, sorted by key hash and then key, starting after `after`."""
 
     reply_type: ClassVar[type] = InventoryReply
     partition: int

@@ -30,17 +30,19 @@ from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 
 RETENTION_MS = 600_000
-"""How long an entry stays in a request log that has at most LONG_LOG entries."""
+"""How long a key remembers a request id for detecting retries, as long as it remembers at most LONG_LOG of them."""
 LONG_LOG = 16
-"""A request log with more entries than this uses the shorter retention time LONG_LOG_RETENTION_MS."""
+"""A key that remembers more request ids than this keeps them only for the shorter time LONG_LOG_RETENTION_MS."""
 LONG_LOG_RETENTION_MS = 20_000
-"""How long an entry stays in a long request log. The log is sent with every write of a busy key, so it keeps entries
-only for as long as a failover can take.
+"""How long a busy key remembers a request id for detecting retries. All remembered ids are sent with every write of the
+key, so they are kept only for as long as a failover can take.
 """
 ENTRIES_MAX = 2_048
-"""The maximum length of a request log: twice the number of writes that can be queued for one key."""
+"""The most request ids that one key remembers for detecting retries: twice the length limit of its write queue."""
 UNPREPARED_RETENTION_MS = 60_000
-"""A put that skips the prepare drops request log entries older than this, so that replicas need not merge them."""
+"""A put that skips the Paxos prepare phase makes the key forget request ids that are older than this. Replicas then
+have fewer ids to carry over from the previous record.
+"""
 
 LoggedResult = WriteOk | OperationResult | Conflict | InvalidValue
 _encode = msgpack.Encoder().encode
@@ -48,25 +50,26 @@ _decode = msgpack.Decoder(OperationResult | Conflict | InvalidValue).decode
 
 
 class RequestStatus(Enum):
-    """The status of a request id for which the key's request log has no result."""
+    """What is known about a request whose result is not in the key's log of recent request ids."""
 
     NEW = "new"
     """The request has certainly not been applied."""
     UNKNOWN = "unknown"
-    """The request may have been applied, but the log does not have its result."""
+    """The request may have been applied, but its result is not stored with the key."""
     REUSED = "reused"
-    """The log has this id for a different operation."""
+    """The request id was already used for a different operation on the key."""
 
 
 def request_id_of(change: object) -> RequestId | None:
-    """Return the id of a retry-safe write, and None for any other change."""
+    """Return the request id (idempotency key) of a write, or None if the write has none."""
     return change.request_id if type(change) is PutChange or type(change) is AtomicOperation else None
 
 
 def look_up(base: Record | None, request_id: RequestId, watermark: int = NONE) -> int | bytes | RequestStatus:
-    """Return the request's result from the key's request log, or its status if the log has no result.
+    """Return the stored result of an earlier attempt of a request, or a RequestStatus if the key has no such result.
 
-    Tombstones up to the GC `watermark` may have been purged together with their logs.
+    Tombstones up to the ballot `watermark` may have been purged together with their results, so the status of a request
+    that old is unknown.
     """
     status = (
         RequestStatus.UNKNOWN if watermark and request_id.created_ms <= unix_ms_of(watermark) else RequestStatus.NEW
@@ -86,12 +89,15 @@ def look_up(base: Record | None, request_id: RequestId, watermark: int = NONE) -
 
 
 def is_forgotten(log: RequestLog, request_id: RequestId) -> bool:
-    """Return True if the request is so old that the log may have dropped it."""
+    """Return True if the request is so old that the key's log of recent request ids may have dropped it."""
     return request_id.created_ms <= log.forgotten_ms
 
 
 def logged_outcome(record: Record | None, request_id: RequestId, replicas: tuple[str, ...]) -> LoggedResult | None:
-    """Return the request's outcome from the log of a record that `replicas` committed, or None if it has no result."""
+    """Return the outcome that a committed record stores for a request id, or None if it stores none.
+
+    `replicas` are the names of the replicas that committed the record.
+    """
     result = look_up(record, request_id)
     if isinstance(result, RequestStatus):
         return None
@@ -104,7 +110,7 @@ def logged_outcome(record: Record | None, request_id: RequestId, replicas: tuple
 
 
 def with_request_log(change: object, base: Record | None, record: Record) -> Record:
-    """Return the new `record` with the request log of `base`, plus an entry for the change if it has a request id."""
+    """Return the new `record` with the log of request ids copied from `base`, plus this write's id if it has one."""
     log = base.requests if base is not None else None
     if type(change) is PutChange and change.request_id is not None:
         log = _appended(log, change.request_id, record.version)
@@ -116,9 +122,9 @@ def with_request_log(change: object, base: Record | None, record: Record) -> Rec
 
 
 def with_logged_refusal(change: PutChange | AtomicOperation, base: Record) -> Record:
-    """Return `base` with the refusal of the change added to its request log.
+    """Return `base` with a note that this write was refused, so that a retry of the write is refused in the same way.
 
-    Return `base` unchanged if a delayed attempt of the change could never be applied anyway.
+    Return `base` unchanged if a delayed attempt of the write could never be applied anyway.
     """
     assert change.request_id is not None
     if change.condition.kind == ConditionKind.IF_VERSION and base.version > change.condition.version:
@@ -128,7 +134,10 @@ def with_logged_refusal(change: PutChange | AtomicOperation, base: Record) -> Re
 
 
 def unprepared_record(request_id: RequestId, record: Record) -> Record:
-    """Return the record of a put that skips the prepare, with a partial log that has only this put."""
+    """Return the record for a put that skips the Paxos prepare phase and so cannot read the key's earlier request ids.
+
+    The record lists only this put's request id, and marks that list as incomplete.
+    """
     entries = (LoggedRequest(request_id, record.version),)
     return replace(
         record, requests=RequestLog(entries, request_id.created_ms - UNPREPARED_RETENTION_MS, is_partial=True)
@@ -141,7 +150,10 @@ def outcome_of_retry(outcome: object, needed: int) -> object:
 
 
 def count_only_with_request_logs(votes: VoteCounter, keeps_logs: Callable[[int], bool]) -> VoteCounter:
-    """Count only replicas that keep request logs. A quorum with an older release could miss an applied request."""
+    """Return a vote counter that ignores replicas whose release is too old to store request ids.
+
+    A quorum that included such a replica could miss that a request was already applied.
+    """
     return lambda node_ids: votes([node_id for node_id in node_ids if keeps_logs(node_id)])
 
 
@@ -158,7 +170,7 @@ def _appended(log: RequestLog | None, request_id: RequestId, result: int | bytes
 
 
 def _pruned(entries: list[LoggedRequest], forgotten_ms: int, until_ms: int) -> RequestLog:
-    """Return a complete log without the leading entries that are too many, or were created up to `until_ms`."""
+    """Return a log of request ids without its oldest entries: those created up to `until_ms` or beyond ENTRIES_MAX."""
     first = 0
     while first < len(entries) and (len(entries) - first > ENTRIES_MAX or entries[first].id.created_ms <= until_ms):
         forgotten_ms = max(forgotten_ms, entries[first].id.created_ms)

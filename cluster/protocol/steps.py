@@ -1,10 +1,11 @@
-"""The steps that a protocol run yields to the driver, which does the I/O.
+"""The I/O steps that a read or write algorithm can ask for.
 
-A protocol run is a generator. The driver performs each step and sends the result back into the generator:
+Each algorithm is a generator that does no I/O itself. A driver performs each step that the generator yields, and sends
+the result back into the generator:
 
     SendRequest   Send a request to replicas. The result is their replies.
     Backoff       Wait before the next attempt. The result is empty.
-    Propose       Have the key's primary propose a change. The result is the outcome of the change.
+    Propose       Have the key's primary run a Paxos proposal. The result is the proposal's outcome.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
 
 class Propose(msgspec.Struct, frozen=True, gc=False):
-    """Has the key's primary propose a change, and waits for the outcome."""
+    """Has the key's primary run a Paxos proposal, and waits for the outcome."""
 
     change: Change
     needed: int

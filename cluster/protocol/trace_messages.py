@@ -35,10 +35,11 @@ class TraceSpan(msgspec.Struct, frozen=True):
     """One timed step in the trace of a request. The field names are part of the HTTP API."""
 
     what: str
-    """A short description of the step."""
+    """A short description of what happened during this span of the trace."""
     node: str
     cause: DelayCause
-    """The category of the time in this span that no child span accounts for."""
+    """The cause of delay, such as disk or network, to which this span's time is attributed, apart from its child spans.
+    """
     start_ms: float
     end_ms: float
     awaited: bool = True
@@ -56,7 +57,7 @@ class FetchSpansReply(msgspec.Struct, frozen=True, array_like=True, tag=80):
 
 
 class FetchSpans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80):
-    """Asks a peer for the spans of its work between receiving the request with this number and replying to it."""
+    """Asks a peer for the trace spans that it recorded while it handled the earlier request with this number."""
 
     reply_type: ClassVar[type] = FetchSpansReply
     requester: str
@@ -64,7 +65,8 @@ class FetchSpans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80)
     key: bytes | None
     as_primary: bool
     replied_s: float | None
-    """When the peer replied by its own clock, as stated in the reply's frame, or None if no reply has arrived."""
+    """The time, by the peer's clock, at which the peer replied to the traced request, or None if no reply has arrived.
+    """
     took_s: float
     """How long the requester waited for the reply."""
     budget_s: float

@@ -15,9 +15,10 @@ SNAPSHOT_PROTOCOL = 7
 PRIORITY_LOCK_PROTOCOL = 8
 """The protocol version from which primaries respect the priority of a transaction."""
 REQUEST_LOG_PROTOCOL = 9
-"""The protocol version that adds request ids to writes and request logs to records (retries.py)."""
+"""The protocol version from which each key remembers recent request ids, which makes writes safe to retry (retries.py).
+"""
 OUTCOME_LOOKUP_PROTOCOL = 10
-"""The protocol version from which a weak read that finds an intent looks up the transaction's outcome, so that a
-transaction may respond before it unlocks its keys. This version adds no message.
+"""The protocol version from which a transaction may respond to its client before it unlocks its keys. From this
+version, a weak read of a locked key looks up whether the transaction has committed. The version adds no message.
 """
 LATEST_PROTOCOL = OUTCOME_LOOKUP_PROTOCOL

@@ -10,7 +10,9 @@ from kvstore.storage.record import NonNegativeInt64, Record
 
 
 class ChangeLogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Records that one replica accepted a record. The record is not necessarily committed on a majority."""
+    """An entry in the log that feeds watches: one replica accepted a write. The write may not be committed on a
+    majority.
+    """
 
     position: int
     key: bytes
@@ -18,9 +20,9 @@ class ChangeLogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_value: bool
     """False if the value was left out of the record."""
     rank: int
-    """The position of the record in the key's history, as defined in cluster/watching/events.py."""
+    """A number that orders the records of one key, derived from the version (rank_of in cluster/watching/events.py)."""
     previous_rank: int
-    """The rank of the record that this record replaced on the replica."""
+    """The `rank` (place in the key's history) of the record that this write replaced on the replica."""
 
 
 class ChangeLogPage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=61):
@@ -31,14 +33,16 @@ class ChangeLogPage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     """The log position from which to read the next page."""
     entries: list[ChangeLogEntry]
     is_contiguous: bool
-    """False if the log does not contain the requested position. `position` is then the end of the log."""
+    """False if the replica's log of recent writes lacks the requested position, so that a watch may have missed writes.
+    `position` is then the end of the log.
+    """
     complete: bool = True
 
 
 class ReadChangeLog(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=61):
-    """Asks a replica for its change log entries for keys with the given prefixes, starting at `position`.
+    """Asks a replica for its recent writes to keys with the given prefixes, starting at `position` in its change log.
 
-    A position is only valid in the log of the process that `boot_id` identifies.
+    A position is only valid until the replica restarts. `boot_id` identifies the process that the position came from.
     """
 
     reply_type: ClassVar[type] = ChangeLogPage
@@ -46,9 +50,10 @@ class ReadChangeLog(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     boot_id: int
     position: int
     long_poll_node_id: int | None = None
-    """The id of the sender, if the replica should wait briefly for new entries instead of returning an empty page."""
+    """Set to the sender's node id to long-poll: the replica then waits briefly for new writes if it has none to return.
+    """
     lookback: NonNegativeInt64 = 0
-    """The number of positions before `position` to include as well, if the log still has them."""
+    """How many change log entries before `position` the replica should also search, if it still has them."""
 
 
 class ExpiringKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=62):

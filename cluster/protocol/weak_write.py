@@ -51,7 +51,7 @@ class WriteBlocked(msgspec.Struct, frozen=True, gc=False):
 
 
 class RestartAbove(msgspec.Struct, frozen=True, gc=False):
-    """Reports that a version from a wrong clock blocks the weak write, and that no replica has accepted the write.
+    """Reports that no replica accepted a weak write, because the key has a far-future version from a wrong clock.
 
     The caller must restart the write with a ballot above `highest`.
     """
@@ -93,8 +93,8 @@ class WeakWrite:
         self.replicas = replicas
         self._name_of = name_of
         self.version = record.version
-        """The version to report. A merge gives the write a new version if it orders the write after an atomic
-        operation.
+        """The version to report to the client. The version changes if the key's primary has to order the write after a
+        concurrent atomic operation.
         """
         self.acknowledged_by: set[str] = set()
         """The names of the replicas that acknowledged the write."""
@@ -103,20 +103,25 @@ class WeakWrite:
         applied.
         """
         self.is_displaced = False
-        """True if a replica refused the write and no merge has succeeded. The caller must then store the write on disk.
+        """True if a replica refused the write and the key's primary has not committed it either. The caller must then
+        store the write on disk, to propose it again later.
         """
         self.unreachable: list[int] = []
-        """The ids of the replicas that will not reply to the latest accept."""
+        """The ids of the replicas that could not be reached the last time that the write was sent."""
         self.saw_future_version = False
         """True if a replica holds a version so far in the future that it must come from a wrong clock."""
 
     @property
     def first_accept(self) -> Accept:
-        """Return the first accept of the write. A caller that sends it before run() must set `may_be_applied`."""
+        """Return the first message to send to the replicas. A caller that sends it before run() must set
+        `may_be_applied`.
+        """
         return Accept(self.key, self.record, NONE, yielding=True)
 
     def run(self) -> Generator[Step, Replies, WriteAcknowledged | WriteBlocked | RestartAbove]:
-        """Yield the steps of the write until it is acknowledged, is blocked, or has to restart with a higher ballot."""
+        """Yield the requests of a weak write until it is acknowledged, is blocked, or must restart with a higher
+        ballot.
+        """
         yielding = True
         attempt = 0
         while True:
@@ -152,7 +157,11 @@ class WeakWrite:
         )
 
     def _may_restart(self, replies: Replies) -> bool:
-        """Return True if a version from a wrong clock blocks the write, and no replica has or can accept the write."""
+        """Return True if the write can safely be restarted with a higher ballot, and needs to be.
+
+        That is the case if the key has a far-future version from a wrong clock, and no replica has accepted the write
+        or still can.
+        """
         refusals = [reply for _, reply in replies if type(reply) is Refused]
         if self.may_be_applied or not any(map(self.has_future_version, refusals)):
             return False
@@ -213,7 +222,9 @@ class WeakWrite:
         return is_acknowledged(reply, self.record) and not self.has_future_version(reply)
 
     def needs_merge(self, reply: PeerResult) -> bool:
-        """Return True if the replica refused the write without superseding it, so that a Merge is needed."""
+        """Return True if the replica refused the weak write and holds no newer one, so the key's primary must propose
+        it.
+        """
         return type(reply) is Refused and not self.is_acknowledged(reply)
 
     def has_future_version(self, reply: PeerResult) -> bool:
@@ -225,10 +236,10 @@ class WeakWrite:
 
 
 def is_acknowledged(reply: PeerResult, record: Record) -> bool:
-    """Return True if the replica has the weak record on disk, or has a newer weak record that supersedes it.
+    """Return True if the replica has the weak write on disk, or has a newer weak write that supersedes it.
 
-    Only a newer *weak* record counts, because a replica never drops a weak record without storing it as a displaced
-    write. A strong proposal may still fail and disappear, and the weak write would be lost with it.
+    A newer strong write does not count, because it may still fail and disappear, and the weak write would be lost with
+    it. A weak write cannot disappear: a replica that overwrites one saves it to be proposed again.
     """
     if type(reply) is Accepted:
         return True

@@ -24,11 +24,14 @@ from kvstore.cluster.protocol.messages import Prepare, ReadRecord, RecordReply, 
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 
 REPLICA_TIMEOUT_S = 0.25
-"""How long a replica has to reply in the first round of an at-least read. The timeout grows with each round."""
+"""How long each replica has to reply when a read first looks for a minimum version. The timeout grows with each retry.
+"""
 PAUSE_S = 0.02
-"""The pause after the first round of an at-least read. The pause grows with each round."""
+"""The pause before a read that needs a minimum version asks the replicas again. The pause grows with each retry."""
 LAG_ROUNDS = 3
-"""A version that is still missing after this many rounds is compared with the time of the last restore."""
+"""After this many retries, a read that needs a minimum version checks whether a restore from backup erased that
+version.
+"""
 
 
 async def read_at_least(services: NodeServices, reader: KeyReader, request: ReadRequest) -> ReadOutcome:
@@ -84,7 +87,7 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
 
 
 async def _restored_ms(services: NodeServices, reader: KeyReader, timeout_s: float) -> int | None:
-    """Return the Unix time at which the last restore began: 0 if there was none, None if the read fails."""
+    """Return the Unix time in ms at which the last restore from backup began, 0 if there was none, None on failure."""
     if timeout_s <= 0:
         return None
     found = await reader.read(ReadRequest(RESTORE_KEY, Level.STRONG, services.topology().majority, timeout_s))
@@ -94,9 +97,10 @@ async def _restored_ms(services: NodeServices, reader: KeyReader, timeout_s: flo
 
 
 async def _gc_watermark(services: NodeServices, node_id: int, key: bytes, timeout_s: float) -> int:
-    """Return a replica's GC watermark for a key of which the replica has no record.
+    """Ask a replica that has no record of a key for the version up to which it has purged tombstones.
 
-    A prepare without a ballot changes nothing, and the replica's rejection contains the watermark.
+    The query is a Paxos prepare without a ballot. Such a prepare changes nothing, and its rejection contains that
+    version.
     """
     rejection = await send_request(services.context.transport, node_id, Prepare(key, NONE), timeout_s)
     return rejection.version if isinstance(rejection, Refused) and rejection.ballot == NONE else NONE

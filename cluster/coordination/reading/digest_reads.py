@@ -21,7 +21,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 KEYS_MAX = 1_000
-"""The limit on keys in one digest read. With keys of the maximum length, the message has about one megabyte."""
+"""The most keys that one message compares with another replica. With the longest keys, the message is about 1 MB."""
 
 
 class PendingRead(Protocol):
@@ -39,7 +39,7 @@ class PendingRead(Protocol):
 
 
 class DigestReads:
-    """Collects the strong reads of one event loop iteration, and sends one digest read to each replica involved."""
+    """Batches the strong reads of one event loop iteration, so each replica confirms its records in one message."""
 
     def __init__(self, context: ProtocolContext) -> None:
         self._context = context
@@ -66,10 +66,10 @@ class DigestReads:
 
 
 class _DigestReadCall(HasDeadline):
-    """One digest read request to one replica, with the reads that wait for its reply."""
+    """One request that asks a replica which record it holds for several keys, and the reads that wait for the reply."""
 
     def __init__(self, context: ProtocolContext, epoch: int) -> None:
-        """`epoch` is the topology epoch of the first read, which is the oldest epoch among the reads."""
+        """Create an empty request. `epoch` must be the oldest topology epoch among the reads that will share it."""
         self._context = context
         self.epoch = epoch
         self._is_finished = False
@@ -77,7 +77,7 @@ class _DigestReadCall(HasDeadline):
         self.reads: list[tuple[PendingRead, Record | None]] = []
 
     def send(self, node_id: int) -> None:
-        """Send the digest read to the replica."""
+        """Ask the replica for the ballot of each key's record, to compare with this node's records."""
         context = self._context
         first_deadline_s = min(read.deadline_s for read, _ in self.reads)
         self.slow_after_s = min(context.clock.monotonic_s() + SLOW_REPLICA_S, first_deadline_s)
@@ -110,5 +110,7 @@ class _DigestReadCall(HasDeadline):
             call_safely(read.start)
 
     def on_slow_replicas(self) -> None:
-        """Let each read fall back to its own protocol run, which may use a faster replica."""
+        """Stop waiting for the slow replica, and run each read of the batch separately, so that it can use a faster
+        one.
+        """
         self._fall_back()

@@ -38,9 +38,10 @@ from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
 
 READ_BACK_TIMEOUT_S = 5.0
-"""The timeout of the background read-back that a weak read starts when it finds a transaction's intent."""
+"""The timeout of the background check that a weak read starts when it finds a key locked by a transaction."""
 OUTCOME_LOOKUP_S = 0.25
-"""How long a weak read waits to learn the outcome of a transaction whose intent it has found."""
+"""When a weak read finds a key locked by a transaction, how long it waits to learn whether the transaction committed.
+"""
 
 
 class KeyReader:
@@ -49,7 +50,7 @@ class KeyReader:
     def __init__(
         self, context: ProtocolContext, replica: Replica, topology: Callable[[], Topology], own_id: int, submit: Submit
     ) -> None:
-        """`submit` must send a change to the primary of its key."""
+        """Create the reader. `submit` is the function that sends a proposal to the primary of its key."""
         self.context = context
         self.own_id = own_id
         self._replica = replica
@@ -107,10 +108,11 @@ class KeyReader:
         remaining_s: float,
         on_outcome: Callable[[ReadOutcome], None],
     ) -> None:
-        """Complete a weak or eventual read, within `remaining_s` seconds, given the newest record of the replicas.
+        """Complete a weak or eventual read within `remaining_s` seconds, given the newest record that the replicas
+        sent.
 
-        A transaction responds before it resolves its intents. So a read that finds an intent looks up the transaction's
-        outcome, and returns the new value if the transaction has committed. Otherwise it returns the old value.
+        A transaction responds to its client before it unlocks its keys. So a read that finds a locked key looks up
+        whether the transaction has committed. The read returns the new value if so, and the old value otherwise.
         """
         if record is None or not (record.expires_at_ms or record.content_type == INTENT_TYPE):
             on_outcome(ReadOk(record, len(replicas), replicas))
@@ -130,16 +132,16 @@ class KeyReader:
         self.begin_read(lookup, on_transaction_record)
 
     def visible_record(self, key: bytes, record: Record | None, *, is_committed: bool = False) -> Record | None:
-        """Return what a weak read shows of a record: no expired value, and an intent's new value only if committed."""
+        """Return a record as a weak read shows it, hiding an expired value and an uncommitted transaction's value."""
         if (intent := intent_of(record)) is not None:
             record = intent.after if is_committed else intent.before
             self._start_read_back(key)
         return record.as_tombstone() if record and is_expired(self.context, record) else record
 
     def _start_read_back(self, key: bytes) -> None:
-        """Make the key's primary look at the key in the background, so that an abandoned intent gets resolved.
+        """Ask the key's primary, in the background, to unlock the key if the transaction that locked it was abandoned.
 
-        Otherwise such an intent would hide its value from weak reads until the next strong read of the key.
+        Otherwise the transaction's value could stay hidden from weak reads until the next strong read of the key.
         """
         if key not in self._reading_back:
             self._reading_back.add(key)
@@ -190,7 +192,7 @@ class _ReadRun:
         call_safely(self._on_outcome, ReadOk(record, 2, self._topology.names((reader.own_id, other))))
 
     def start(self) -> None:
-        """Start a separate protocol run for this read."""
+        """Send this read's own requests to the replicas, without batching it with other reads."""
         reader = self._reader
         topology = self._topology
         request = self._request
@@ -234,7 +236,10 @@ class _ReadRun:
         ReadRepair(context, self._topology, self._request.key).begin(result.record, self._read.held)
 
     def _on_read_back(self, outcome: ChangeOutcome) -> None:
-        """Complete the read with the result of the primary's read-back. An unknown outcome becomes a timeout."""
+        """Complete a strong read with the record that the key's primary committed for it, or report the failure.
+
+        An unknown outcome is reported as a timeout.
+        """
         # A primary of an older release returns an intent instead of waiting until the intent is resolved.
         if isinstance(outcome, ReadBackResult) and not is_intent(outcome.record):
             names = tuple(sorted({*outcome.replicas, *self._topology.names(self._read.held)}))

@@ -46,9 +46,11 @@ AFTER_INTERNAL_KEYS = b"\0\xff"
 SCAN_SLACK = 16
 """How many keys a scan requests beyond the page's limit, so that a few tombstones do not cost another round trip."""
 STRONG_READS_AT_ONCE = 32
-"""The limit on concurrent strong reads for the keys of one page that need a read of their own."""
+"""The limit on concurrent strong reads in a key listing. A listing reads a key separately if, say, its replicas differ.
+"""
 STRONG_READ_BYTES_MAX = 4 << 20
-"""The limit on the total value size of a listing's concurrent strong reads, which fetch values even if none are listed.
+"""The limit on the total size of the values that a key listing fetches at once with strong reads. Those reads fetch
+values even if the listing returns only keys.
 """
 
 ReadFunction = Callable[[ReadRequest], Awaitable[ReadOutcome]]
@@ -115,8 +117,10 @@ class KeyLister:
                 return ListOk(entries, after, len(replied), names)
 
     def _targets(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | ReplicasUnavailable:
-        """Return the nodes to scan: only this node if one reply is enough and it holds every partition, else all live
-        nodes.
+        """Return the nodes to ask for a key listing.
+
+        This node alone is enough if the request needs one reply and this node holds every partition. Otherwise all live
+        nodes are asked.
         """
         peer_health = self._context.peer_health
         suffices = request.level is not Level.STRONG and request.needed == 1 and peer_health.is_readable(self._own_id)
@@ -171,7 +175,9 @@ class KeyLister:
     async def _merge(
         self, topology: Topology, request: ListRequest, pages: Pages, keys: list[bytes], deadline_s: float
     ) -> list[ScanEntry] | TimedOut | ReplicasUnavailable | NodeOverloaded:
-        """Return the current entry of each key in order, without deleted and expired keys."""
+        """Merge the replicas' pages into one sorted list with the current state of each key, without deleted or expired
+        keys.
+        """
         entries_by_node = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
         chosen: dict[bytes, ScanEntry | None] = {}
         needs_read: list[bytes] = []
@@ -226,7 +232,7 @@ def _reply_setter(future: asyncio.Future[tuple[int, PeerResult]]) -> Callable[[i
 
 
 def _votes_below_quorum(topology: Topology, replied: tuple[int, ...], needed: int) -> int | None:
-    """Return the lowest number of votes that the nodes have in any partition if it is below `needed`, else None."""
+    """Return None if the nodes in `replied` form a quorum in every partition, and otherwise their lowest vote count."""
     node_ids = set(replied)
     fewest = min(
         votes(node_ids.intersection(replicas))
@@ -236,8 +242,9 @@ def _votes_below_quorum(topology: Topology, replied: tuple[int, ...], needed: in
 
 
 def keys_of(pages: Pages) -> tuple[list[bytes], bytes | None]:
-    """Return the sorted keys in the range that all pages cover, and the range's last key (None if no page is
-    truncated).
+    """Merge the keys of several replicas' pages, up to the point that every page reaches.
+
+    Return the sorted keys and the key at that point. That key is None if no page was truncated.
     """
     ends = [page.entries[-1].key for page in pages.values() if not page.complete and page.entries]
     end = min(ends, default=None)

@@ -60,7 +60,11 @@ class ReadRepair:
             )
 
     def _on_accept_reply(self, node_id: int, reply: PeerResult) -> None:
-        """Handle a replica's reply to the repair. If a promise blocked it, have the primary clear it, once."""
+        """Handle a replica's reply to a read repair.
+
+        If a leftover Paxos promise blocked the repair, ask the key's primary to override the promise. This is tried
+        only once.
+        """
         record = self._record
         assert record is not None, "the record is set before any accept is sent"
         if type(reply) is not Refused or reply.ballot >= record.ballot or self._is_proposed:
@@ -72,11 +76,12 @@ class ReadRepair:
 def clear_promise(
     context: ProtocolContext, topology: Topology, key: bytes, record: Record, on_end: Callable[[ChangeOutcome], None]
 ) -> None:
-    """Run a proposal through the primary, to clear an abandoned promise that keeps a replica from accepting `record`.
+    """Run a new Paxos round through the key's primary, so that an abandoned promise no longer blocks a replica's
+    repair.
 
-    Call this function when a replica has rejected an accept although it holds no newer record. `on_end` receives the
-    proposal's outcome within REPAIR_S. A ReadBackResult means that the newest record known to a majority is on a
-    majority again, and was also sent to the other replicas.
+    Call this function when a replica has rejected `record` although it holds nothing newer. `on_end` receives the
+    outcome within REPAIR_S. A ReadBackResult means success: the newest record is committed on a majority, and was also
+    sent to the other replicas.
     """
     deadline_s = context.clock.monotonic_s() + REPAIR_S
     if record.weak:

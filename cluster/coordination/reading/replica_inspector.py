@@ -54,7 +54,7 @@ class KeyComparison(NamedTuple):
     partition: int
     copies: list[ReplicaCopy]
     behind: list[ReplicaCopy]
-    """The replicas from which a read would get another result than from the replica with the highest ballot."""
+    """The replicas that are out of date: a read from them would differ from a read from the most up-to-date replica."""
     agreement: Agreement
 
 
@@ -77,7 +77,10 @@ def compare(key: bytes, partition: int, copies: list[ReplicaCopy]) -> KeyCompari
 
 
 def confirm(first: KeyComparison | None, second: KeyComparison) -> KeyComparison:
-    """Combine two comparisons of a key. The replicas are "different" if one lagged both times without changing."""
+    """Combine two successive comparisons of a key's replicas.
+
+    The result is "different" if a replica was out of date both times and did not change in between.
+    """
     is_stuck = first is not None and any(copy in first.behind for copy in second.behind)
     return second._replace(agreement="different") if is_stuck else second
 
@@ -90,9 +93,7 @@ class ReplicaInspector:
         self._topology = topology
 
     async def inspect_key(self, key: bytes, timeout_s: float) -> KeyComparison:
-        """Compare the replicas of one key, with values. A key that has an intent shows its value before the
-        transaction.
-        """
+        """Compare the replicas of one key, with values. A key that a transaction has locked shows its old value."""
         first = await self._compare_key(key, timeout_s / 2)
         if not first.behind:
             return first

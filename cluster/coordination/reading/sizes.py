@@ -24,16 +24,18 @@ _Lookup = tuple[Sequence[bytes], "asyncio.Future[SizeEntries]"]
 
 
 class ValueSizes:
-    """Looks up sizes in this node's replica, and asks other replicas where that is not enough."""
+    """Looks up the sizes of stored values in this node's replica, and asks other replicas where that is not enough."""
 
     def __init__(self, services: NodeServices) -> None:
         self._services = services
         self._cache = services.replica.states.cache
         self._queued: dict[int, list[_Lookup]] = {}
-        """The lookups of the current event loop iteration, by the node id of the replica that they ask."""
+        """The pending lookups of value sizes, grouped by the id of the node to ask. Each group is sent as one batch."""
 
     def cached_size(self, key: bytes) -> int | None:
-        """Return the size if this node knows it without reading its disk or asking a peer, and None otherwise."""
+        """Return the size of a key's value if this node knows it without reading its disk or asking a peer, or else
+        None.
+        """
         if (entry := self._cache.get(key)) is not None:
             record = entry.state.record
             return 0 if record is None or record.value is None else len(record.value)

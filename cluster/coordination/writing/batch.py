@@ -1,7 +1,7 @@
-"""The two types that carry changes through the write path: ChangeBatch and PendingWrite.
+"""The two types that carry writes from the coordinator to the replicas: ChangeBatch and PendingWrite.
 
-A ChangeBatch holds what the changes of one request have in common. A single change is a batch of one. A PendingWrite is
-one change of a batch while that change is queued or being proposed.
+A ChangeBatch holds what the writes of one request have in common. A single write is a batch of one. A PendingWrite is
+one write of a batch while that write is queued or being proposed.
 """
 
 from __future__ import annotations
@@ -17,29 +17,30 @@ from kvstore.cluster.protocol.messages import Change
 from kvstore.cluster.runtime.tasks import call_safely
 
 OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]
-"""A callback that receives (index in the batch, outcome) pairs as changes finish.
+"""A callback that receives (index in the batch, outcome) pairs as the writes of a batch finish.
 
-The callback may be called several times, and receives each index exactly once. The outcome is an Outcome, or a Computed
-if the change was a Compute.
+The callback may be called several times, and receives each index exactly once. The outcome is a ChangeOutcome, or a
+ComputeResult for a Compute.
 """
 
 
 class ChangeBatch(msgspec.Struct, eq=False):
-    """Changes to different keys that were submitted together and share a quorum size, a deadline and a callback."""
+    """Writes to different keys that were submitted together and share a quorum size, a deadline and a callback."""
 
     changes: Sequence[tuple[bytes, Change | Compute]]
     needed: int
-    """The number of replicas that must have each change on disk."""
+    """The number of replicas that must have each write on disk."""
     deadline_s: float
     on_outcomes: OnOutcomes
     hint_at_s: float = float("inf")
     """The time at which this node stores the writes as hints if no replica has replied. It is finite only for eventual
     writes that need a single acknowledgement."""
     redirects: int = 0
-    """How many times a previous primary has redirected these changes to a new primary. See primary_handoff.py."""
+    """How many times a former primary has passed these writes on to a new primary. See primary_handoff.py."""
     is_coalesced: bool = False
-    """True if the batch's one change stands for several writes whose versions lie below its first ballot. Such a change
-    must not be queued again under another ballot. See coalescing.py."""
+    """True if the batch is several writes of one key that were combined into one proposal (coalescing.py). Their
+    versions are derived from the proposal's ballot, so the batch must not be queued again under another ballot.
+    """
 
     @property
     def is_hintable(self) -> bool:
@@ -48,26 +49,26 @@ class ChangeBatch(msgspec.Struct, eq=False):
 
     @property
     def replica_deadline_s(self) -> float:
-        """The time at which this node stops waiting for replicas to accept the changes."""
+        """The time at which this node stops waiting for replicas to accept the writes."""
         return min(self.deadline_s, self.hint_at_s)
 
     def pending(self, index: int = 0) -> PendingWrite:
-        """Return the change at `index` as a PendingWrite."""
+        """Return the batch's write at `index` as a PendingWrite."""
         key, change = self.changes[index]
         return PendingWrite(self, index, key, change, self.deadline_s)
 
 
 class PendingWrite(msgspec.Struct, eq=False):
-    """One change of a batch that has no outcome yet.
+    """One write of a batch that has not finished yet.
 
-    Every write allocates one PendingWrite, so the class has only plain fields, and the loops on the path of an ordinary
-    request construct it directly. It stays tracked by the garbage collector, because the batch's callback often refers
-    back to the queue that holds the write.
+    Every write allocates one of these objects, so the class has only plain fields and hot loops construct it directly.
+    Python's garbage collector must track the objects, because they can form a cycle: the batch's callback often refers
+    to the queue that holds the write.
     """
 
     batch: ChangeBatch
     index: int
-    """The position of the change in `batch.changes`."""
+    """The index of this write in `batch.changes`."""
     key: bytes
     change: Change | Compute
     deadline_s: float
@@ -77,7 +78,7 @@ class PendingWrite(msgspec.Struct, eq=False):
         call_safely(self.batch.on_outcomes, [(self.index, outcome)])
 
     def detach(self, on_outcome: Callable[[Any], None]) -> ChangeBatch:
-        """Return a new batch that contains only this change and reports its outcome to `on_outcome`."""
+        """Return a new batch that contains only this write and reports its outcome to `on_outcome`."""
         batch = self.batch
         on_outcomes = partial(report_single, on_outcome)
         changes = (batch.changes[self.index],)
@@ -87,7 +88,7 @@ class PendingWrite(msgspec.Struct, eq=False):
 def batch_of_one(
     key: bytes, change: Change | Compute, needed: int, deadline_s: float, on_outcome: Callable[[Any], None]
 ) -> ChangeBatch:
-    """Return a batch that contains a single change and reports its outcome to `on_outcome`."""
+    """Return a batch that contains a single write and reports its outcome to `on_outcome`."""
     return ChangeBatch(((key, change),), needed, deadline_s, partial(report_single, on_outcome))
 
 

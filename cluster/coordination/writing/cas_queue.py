@@ -35,22 +35,26 @@ from kvstore.cluster.protocol.retries import request_id_of
 from kvstore.storage.ballot import NONE
 
 GRACE_PERIOD_S = 0.1
-"""How long a key is reserved for the client that has just received its conflict response. This is enough time to read
-and write the key from another city."""
+"""How long a contended key is reserved for the retry of a client whose compare-and-set has just failed. This is enough
+time to read and write the key from another city.
+"""
 CONFLICT_DELAY_S_MAX = 0.75
-"""The longest time for which a conflict response is delayed. A client that then retries keeps its queue position."""
+"""The longest that the response to a failed compare-and-set is held back while other clients take their turns on the
+key. A client that retries after this delay keeps its place in the queue.
+"""
 RETRY_AFTER_S = 0.1
 """The retry delay that is suggested to a client whose write timed out in the compare-and-set queue."""
 CasChange = PutChange | AtomicOperation
 
 
 class _CasRequest(NamedTuple):
-    """A compare-and-set write that waits to be proposed or to receive its conflict. The lowest ticket goes first."""
+    """A compare-and-set write in the queue of a contended key. The lowest ticket number is served first."""
 
     ticket: int
     sequence: int
-    """The sequence number at which the request was queued. Any state that a proposal with a higher number observed was
-    true while this request waited."""
+    """The value of a counter when the request was queued. Proposals are numbered by the same counter, so a proposal
+    with a higher number read the key while this request was waiting.
+    """
     write: PendingWrite
     respond_by_s: float
     conflict: Conflict | None = None
@@ -83,16 +87,18 @@ class CasQueues:
     def _new_request(
         self, write: PendingWrite, ticket: int, respond_by_s: float, conflict: Conflict | None = None
     ) -> _CasRequest:
-        """Return a queue entry for the write. A ticket of 0 means that the client has none yet and gets a new one."""
+        """Return a compare-and-set queue entry for the write. If `ticket` is 0, the client gets a new place in the
+        queue.
+        """
         return _CasRequest(ticket or self._new_ticket(), self.next_sequence(), write, respond_by_s, conflict)
 
     def next_sequence(self) -> int:
-        """Return the next number of the sequence that orders queue arrivals and proposals."""
+        """Increment and return the counter that orders queued requests and Paxos proposals by their start."""
         self._last_sequence += 1
         return self._last_sequence
 
     def _new_ticket(self) -> int:
-        """Return a queue ticket that is higher than all earlier tickets.
+        """Return a new ticket number, which places a client at the back of a compare-and-set queue.
 
         Tickets are based on the wall clock. So a new ticket is also higher than the tickets of a previous primary, as
         far as the clocks of the two nodes agree.
@@ -103,7 +109,10 @@ class CasQueues:
     def on_unqueued_outcome(
         self, change: CasChange, write: PendingWrite, respond_by_s: float, outcome: ChangeOutcome
     ) -> None:
-        """Handle the outcome of a write that had no competitors, or that took so long that its queue moved on."""
+        """Handle the outcome of a compare-and-set for which no queue is waiting.
+
+        Either the key had no queue, or the write took so long that the queue went on to the next client.
+        """
         if not lost_race(outcome):
             write.report(outcome)
         elif write.key in self.by_key or change.queue_ticket:
@@ -121,16 +130,22 @@ class CasQueue(HasDeadline):
         self._key = key
         self._heap: list[_CasRequest] = []
         self._grace_ticket = 0
-        """The ticket of the client whose grace period is running, or 0."""
+        """The queue ticket of the client for whose retry the key is currently reserved, or 0 if the key is not
+        reserved.
+        """
         self._active_proposal = 0
-        """The sequence number of the running proposal. It is 0 if there is none, or if the proposal takes too long."""
+        """The sequence number of the write that the queue is waiting for. It is 0 if there is none, or if it took too
+        long.
+        """
         self._observed: tuple[int, Conflict] | None = None
-        """The sequence number of the last finished proposal, and the key's state that it observed. That state is a
-        valid conflict for every request that was queued before that number."""
+        """The sequence number of the last finished proposal, and the key's version at that time, as a Conflict. A
+        compare-and-set that was queued before that proposal can be rejected on this evidence, without asking the
+        replicas.
+        """
         self._grace_ends_s = float("inf")
 
     def add(self, request: _CasRequest) -> None:
-        """Queue a request, or propose it at once if it comes from the client whose grace period is running."""
+        """Queue a compare-and-set, or propose it at once if the key is reserved for that client's retry."""
         if request.ticket == self._grace_ticket and request.conflict is None:
             self._grace_ticket = 0
             self._propose(request)
@@ -139,7 +154,9 @@ class CasQueue(HasDeadline):
             self._serve_next()
 
     def expire(self, now_s: float) -> None:
-        """End a grace period that has run out, and respond to the requests that have waited too long."""
+        """End the key's reservation for a retrying client if its time is up, and respond to requests that waited too
+        long.
+        """
         if now_s >= self._grace_ends_s:
             self._grace_ticket = 0
             self._active_proposal = 0
@@ -159,7 +176,8 @@ class CasQueue(HasDeadline):
             request.write.report(outcome)
 
     def _serve_next(self) -> None:
-        """Serve the request with the oldest ticket, unless a grace period or a proposal is running.
+        """Serve the compare-and-set with the oldest ticket, unless the key is being written or is reserved for a
+        client.
 
         The queue's state is updated before any outcome is reported, because the callback may submit a retry at once.
         """
@@ -185,7 +203,9 @@ class CasQueue(HasDeadline):
             self._propose(request)
 
     def _known_conflict(self, request: _CasRequest) -> Conflict | None:
-        """Return the latest conflict that was true while the request waited, or None if the write might succeed."""
+        """Return a Conflict if the compare-and-set is known to have failed while it waited, or None if it might
+        succeed.
+        """
         # Only its own proposal shows whether an earlier attempt of a retry-safe write was applied.
         if self._observed is None or request.sequence > self._observed[0] or request_id_of(request.change) is not None:
             return request.conflict
@@ -225,9 +245,10 @@ def lost_race(outcome: ChangeOutcome) -> TypeGuard[Conflict]:
 
 
 def cas_change_in(change: Change | Compute) -> CasChange | None:
-    """Return the put or operation in `change` if it is conditional on a version, and None otherwise.
+    """Return the compare-and-set that `change` contains, or None if the write is not conditional on a version.
 
-    A transaction's intent counts only if the transaction holds no other keys, because otherwise it must not wait.
+    A write inside a transaction counts only if the transaction has locked no other keys, because otherwise it must not
+    wait in a queue.
     """
     if type(change) is WriteIntent and change.waits and not change.holds_other_keys and len(change.operations) == 1:
         change = change.operations[0]

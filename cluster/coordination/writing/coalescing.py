@@ -40,26 +40,29 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
 RESERVED_BALLOTS = 63
-"""How many ballots are reserved below a prepared ballot when the key has a queue. That many additional writes can share
-one proposal. A millisecond has 4,096 ballots."""
+"""How many extra writes of one key can be combined into one Paxos proposal. Each write needs its own ballot as its
+version, so the primary reserves this many ballots in advance. A millisecond has 4,096 ballots.
+"""
 COALESCED_BYTES_MAX = 1 << 20
-"""The limit on the total size of the intermediate values of one run. It bounds the work, as each append copies the
-value."""
+"""The limit on the total size of the intermediate values when writes of one key are combined into one proposal. The
+limit bounds the CPU time, because each append copies the whole value.
+"""
 DEADLINE_SPREAD_S_MAX = 1.0
-"""How far apart the deadlines of coalesced writes may be. The earliest deadline applies to all of them."""
+"""How far apart the deadlines of writes may be if they are combined into one proposal. All get the earliest deadline.
+"""
 REMAINING_S_MIN = 0.1
-"""A write with less time left than this is proposed alone, so that its timeout does not make other outcomes unknown."""
+"""A write with less time left than this is not combined with others, because they would all time out with it."""
 
 CoalescedRun = tuple[PendingWrite, Record, int]
-"""The write that stands for a run of writes, the record to propose, and the number of writes in the run."""
+"""Several writes of one key combined into one: the combined write, the record to propose, and the number of writes."""
 Requeue = Callable[[list[PendingWrite]], None]
 """A callback that puts writes back at the front of their key's queue."""
 
 
 def coalesce_puts(first: PendingWrite, waiting: deque[PendingWrite], majority: int, now_s: float) -> PendingWrite:
-    """Combine `first` with the plain puts that directly follow it, and remove those puts from `waiting`.
+    """Combine `first` with the unconditional puts that directly follow it, and remove those puts from `waiting`.
 
-    Return the write that stands for the whole run, or `first` itself if no other write can join it.
+    Return the combined write, or `first` itself if no other write can join it.
     """
     can_join = partial(_can_join, first, majority, now_s, is_plain_put)
     followers = list(takewhile(can_join, islice(waiting, RESERVED_BALLOTS))) if can_join(first) else []
@@ -76,7 +79,7 @@ def coalesce_puts(first: PendingWrite, waiting: deque[PendingWrite], majority: i
 def _can_join(
     first: PendingWrite, majority: int, now_s: float, is_eligible: Callable[[object], bool], write: PendingWrite
 ) -> bool:
-    """Return True if `write` can be part of the run that starts with `first`."""
+    """Return True if `write` can be combined into the same proposal as `first`."""
     spread_s = abs(write.deadline_s - first.deadline_s)
     remaining_s = write.deadline_s - now_s
     is_in_time = spread_s <= DEADLINE_SPREAD_S_MAX and remaining_s >= REMAINING_S_MIN
@@ -86,10 +89,11 @@ def _can_join(
 def coalesce_operations(
     writes: Sequence[PendingWrite], prepared: PreparedBallot, majority: int, now_s: float, requeue: Requeue
 ) -> CoalescedRun | None:
-    """Combine the leading atomic operations of `writes` into one conditional put under the prepared ballot.
+    """Combine the atomic operations at the start of `writes`, such as increments, into one compare-and-set.
 
-    The caller ensures that the prepared base record has not expired. If the key turns out to hold another record, the
-    operations are passed to `requeue`. Return None if not even the first write can be combined.
+    The operations are applied to the cached record `prepared.base`, which must not have expired. If the key turns out
+    to hold another record, the operations are passed to `requeue`. Return None if not even the first write can be
+    combined.
     """
     assert prepared.base is not None
     base = prepared.base
@@ -145,10 +149,11 @@ def coalesce_retry_safe(
     may_use_ballot: Callable[[object], bool],
     requeue: Requeue,
 ) -> CoalescedRun | None:
-    """Combine the leading retry-safe writes of `writes` into one proposal under the prepared ballot.
+    """Combine the writes with request ids (idempotency keys) at the start of `writes` into one Paxos proposal.
 
-    The caller ensures that the prepared base record has not expired. Writes whose results are missing from the record
-    that is finally chosen are passed to `requeue`. Return None if not even the first write can be combined.
+    The writes are applied to the cached record `prepared.base`, which must not have expired. If the record that is
+    finally committed does not list a write's result, that write is passed to `requeue`. Return None if not even the
+    first write can be combined.
     """
 
     def is_eligible(change: object) -> bool:
@@ -196,29 +201,32 @@ def coalesce_retry_safe(
 
 
 def _report_in_doubt(write: PendingWrite, outcome: ChangeOutcome) -> None:
-    """Report the outcome of a requeued write, allowing for the chance that its first proposal is still applied."""
+    """Report the outcome of a retried write. A failure becomes "unknown", because the first attempt may still apply."""
     write.report(retries.outcome_of_retry(outcome, write.batch.needed))
 
 
 def _report_each(run: Sequence[PendingWrite], outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
-    """Report the outcome of a coalesced proposal to every write in its run."""
+    """Report the outcome of one proposal to each of the writes that were combined into it."""
     ((_, outcome),) = outcomes
     for position, write in enumerate(run, 1):
         write.report(outcome_of_earlier(outcome, len(run) - position))
 
 
 def outcome_of_earlier(outcome: ChangeOutcome, steps: int) -> ChangeOutcome:
-    """Given the outcome of the last write in a run, return the outcome of the write `steps` positions before it."""
+    """Derive the outcome of one of several combined writes from the outcome of the last one.
+
+    `steps` says how many writes before the last one it came. Only the version differs.
+    """
     if (type(outcome) is WriteOk or type(outcome) is Unknown) and outcome.version is not None:
         return replace(outcome, version=ballot_below(outcome.version, steps))
     return outcome
 
 
 def pop_conflicting(waiting: deque[PendingWrite], count: int, committed: Record | None) -> list[PendingWrite]:
-    """Remove and return up to `count` leading puts from `waiting` whose conditions fail on the committed record.
+    """Remove and return up to `count` puts from the front of `waiting` whose conditions fail on the committed record.
 
-    Nothing is removed if the record is an intent or has a TTL. A value may have expired for one write and not for
-    another, so each write then needs its own proposal.
+    Nothing is removed if a transaction has locked the key, or if the value has a TTL. A value may have expired for one
+    write and not for another, so each write then needs its own proposal.
     """
     conflicting: list[PendingWrite] = []
     if committed is not None and (committed.expires_at_ms or is_intent(committed)):

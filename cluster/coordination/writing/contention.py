@@ -22,18 +22,26 @@ from kvstore.storage.ballot import NONE, node_id_of
 from kvstore.storage.record import ReplicaState
 
 ANNOUNCEMENT_VALID_S = 2.0
-"""How long after its last weak write in a partition a node assumes that the primary still knows about weak writes."""
+"""A node warns a partition's primary before it starts to send weak writes there. After this long without a weak write,
+the node must warn the primary again.
+"""
 QUIET_PERIOD_S = 2 * ANNOUNCEMENT_VALID_S
-"""How long a primary must have seen no other writer before it skips prepares. This outlasts any announcement."""
+"""How long a primary must have seen no other writer before it skips the Paxos prepare phase. The period is longer than
+ANNOUNCEMENT_VALID_S, so any node that sends weak writes after it warns the primary first.
+"""
 ANNOUNCEMENT_TIMEOUT_S = 0.05
-"""The longest time that a weak write waits for the primary's reply. A healthy node replies much sooner."""
+"""How long a node's first weak write in a partition waits for the primary's reply before it goes to the other replicas.
+A healthy primary replies much sooner.
+"""
 
 
 class ContentionTracker:
     """Records signs of other writers, so that the primary knows when it can skip the prepare phase."""
 
     def __init__(self, own_id: int, now_s: Callable[[], float], weak_accepts: Sequence[int]) -> None:
-        """`weak_accepts` is the live count, per partition, of the weak writes that reached this node's replica."""
+        """Create the tracker. `weak_accepts` has a running count per partition of the weak writes that this node
+        received.
+        """
         self._own_id = own_id
         self._now_s = now_s
         self._weak_accepts = weak_accepts
@@ -65,7 +73,9 @@ class WeakWriteAnnouncer:
         self._valid_until_s = [float("-inf")] * partitions
 
     def renew(self, partition: int) -> bool:
-        """Extend the partition's announcement for one more weak write. Return False if there is no valid one."""
+        """Return True if the partition's primary still expects weak writes from this node, and extend that period if
+        so.
+        """
         now_s = self._context.clock.monotonic_s()
         if now_s >= self._valid_until_s[partition]:
             return False

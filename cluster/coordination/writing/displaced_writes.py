@@ -24,16 +24,21 @@ from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 
 INTERVAL_S = 0.5
-"""The pause between two passes over the displaced writes. A write is usually superseded by the proposal that displaced
-it, and the pause gives that proposal time to commit."""
+"""The pause between attempts to re-propose weak writes that replicas rejected or overwrote. Such a write is usually
+superseded by the strong write that competed with it, and the pause gives that strong write time to commit.
+"""
 CONCURRENT_MERGES_MAX = 16
-"""The limit on concurrent merge proposals, so that a large backlog does not crowd out client requests."""
+"""The limit on weak writes that are re-proposed at once, so that a large backlog does not crowd out client requests."""
 MERGE_TIMEOUT_S = 5.0
-"""The timeout of one merge proposal. A later pass retries a proposal that timed out."""
+"""The timeout for re-proposing one weak write that a replica rejected or overwrote. After a timeout it is retried
+later.
+"""
 
 
 class DisplacedWrites:
-    """Holds this node's displaced writes in memory, with their values, and runs the task that re-proposes them."""
+    """Holds the weak writes that replicas rejected or overwrote (displaced writes), and re-proposes them in the
+    background.
+    """
 
     def __init__(
         self,
@@ -42,12 +47,12 @@ class DisplacedWrites:
         delete_from_disk: Callable[[bytes, int], object],
         on_added: Callable[[int, int], None],
     ) -> None:
-        """Create an empty collection.
+        """Create an empty collection of displaced writes, which are weak writes that must be proposed again.
 
         Args:
-            context: The node's protocol context.
+            context: The services that the node's reads and writes share.
             topology: Returns the current topology.
-            delete_from_disk: Called with the key and version of a displaced write that is no longer needed.
+            delete_from_disk: Called with the key and version of a write that is no longer needed.
             on_added: Called with the partition and version of each write that is added.
         """
         self._context = context
@@ -61,21 +66,25 @@ class DisplacedWrites:
         self._versions = PendingVersions()
         self._count = 0
         self.size_bytes = 0
-        """The total size of the displaced writes. It counts toward the same limit as the hints."""
+        """The total size of the weak writes that wait to be re-proposed. It counts toward the size limit of the hint
+        store.
+        """
 
     def __len__(self) -> int:
         return self._count
 
     def oldest_version(self, partition: int) -> int | None:
-        """Return the lowest version among the partition's displaced writes, or None if there are none."""
+        """Return the lowest version among the partition's weak writes that wait to be re-proposed, or None if none
+        wait.
+        """
         return self._versions.oldest(partition)
 
     def keys_and_versions(self) -> set[tuple[bytes, int]]:
-        """Return the key and version of every displaced write."""
+        """Return the key and version of every weak write that waits to be re-proposed."""
         return {(key, version) for key, records in self._records.items() for version in records}
 
     def add(self, key: bytes, record: Record) -> None:
-        """Start tracking a displaced write that is already stored on disk."""
+        """Schedule a weak write that a replica rejected or overwrote to be re-proposed. It must already be on disk."""
         records = self._records.setdefault(key, {})
         if record.version in records:
             return
@@ -87,7 +96,7 @@ class DisplacedWrites:
         call_safely(self.on_added, partition, record.version)
 
     async def run(self) -> None:
-        """Re-propose displaced writes until cancelled. A slow primary delays only its own keys."""
+        """Re-propose the stored weak writes in a loop until cancelled. A slow primary delays only its own keys."""
         while True:
             await asyncio.sleep(INTERVAL_S)
             self._failures_left = CONCURRENT_MERGES_MAX
@@ -96,14 +105,16 @@ class DisplacedWrites:
             self._start_merges()
 
     def _start_merges(self) -> None:
-        """Start merges up to the concurrency limit. After too many failures, the other keys wait for the next pass."""
+        """Start re-proposing weak writes, up to the concurrency limit. After too many failures, the rest wait for
+        later.
+        """
         while self._queue and self._failures_left > 0 and len(self._in_flight) < CONCURRENT_MERGES_MAX:
             key = self._queue.popleft()
             if key in self._records and key not in self._in_flight:
                 call_safely(self._merge, key)
 
     def _merge(self, key: bytes) -> None:
-        """Propose the newest displaced write of a key, which supersedes the older ones."""
+        """Re-propose the newest of the weak writes that are stored for a key. That write supersedes the older ones."""
         record = max(self._records[key].values(), key=lambda record: record.version)
         # Move the key to the end, so that keys whose primary does not reply cannot block the others forever.
         self._records[key] = self._records.pop(key)
@@ -136,7 +147,9 @@ class DisplacedWrites:
         asyncio.get_running_loop().call_soon(self._start_merges)
 
     def _remove_up_to(self, key: bytes, version: int) -> None:
-        """Delete the key's displaced writes up to `version`, after the key has committed that or a newer version."""
+        """Delete the key's weak writes up to `version` from the retry list, once that version or a newer one is
+        committed.
+        """
         records = self._records[key]
         partition = self._partition_of(key)
         for old in [old for old in records if old <= version]:

@@ -1,4 +1,4 @@
-"""The rules that decide which shortcuts a primary may take instead of a full Paxos run for a change."""
+"""The rules that decide when a primary may take a shortcut for a write instead of running both phases of Paxos."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvstore.storage.record import ReplicaState
 
 
 class FastPathRules:
-    """Decides whether a change may use a prepared ballot, skip the prepare, or share a prepare with other keys."""
+    """Decides whether a write may skip the Paxos prepare phase, use an earlier promise, or join a batched prepare."""
 
     def __init__(
         self,
@@ -44,14 +44,14 @@ class FastPathRules:
         self._known_state = known_state
 
     def may_use_ballot(self, key: bytes, ballot: int, topology: Topology, change: object) -> bool:
-        """Return True if the change may be proposed under this ballot without a full Paxos run."""
+        """Return True if the write may be proposed under this ballot without a full Paxos run."""
         if (request := retries.request_id_of(change)) is None:
             return True
         is_above_watermark = request.created_ms > unix_ms_of(self.watermark_of(key))
         return is_above_watermark and ballot > self.unprepared.lower_bound(key, change, topology)
 
     def may_skip_prepare(self, key: bytes, change: object, ballot: int, topology: Topology) -> bool:
-        """Return True if the change may be sent as an accept under a fresh ballot that no replica has promised."""
+        """Return True if the write may skip the Paxos prepare phase and use a ballot that no replica has promised."""
         if not is_unconditional_put(change):
             return False
         if not self._contention.is_uncontended(partition_of(key, topology.partitions), self._prepared.own_state(key)):
@@ -62,7 +62,10 @@ class FastPathRules:
         return is_owner and self.unprepared.may_skip_prepare(request, ballot, self._prepared.own_state(key))
 
     def may_share_prepare(self, key: bytes, change: Change | Compute) -> bool:
-        """Return True if a ComparingPrepareRound is likely to succeed, and its ballot is high enough for the change."""
+        """Return True if a write that depends on the stored value can share its Paxos prepare message with other keys.
+
+        The shared prepare must be likely to succeed, and its ballot must be high enough for the write.
+        """
         if (state := self._known_state(key)) is None or type(change) is Merge or is_unconditional_put(change):
             return False
         if type(change) is ReadBack:  # A reader usually asks for a read-back because the key's replicas differ.

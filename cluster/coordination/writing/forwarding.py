@@ -1,12 +1,12 @@
-"""Forwards changes from the coordinator to the primary of their keys, and handles forwarded changes at the primary.
+"""Forwards writes from the coordinator to the primary of their keys, and handles forwarded writes at the primary.
 
 Each write has exactly one proposer. A put that may have reached a node is never sent again, to that node or another,
-because a paused primary could wake up and apply it a second time. A change moves on to the next replica only if the
+because a paused primary could wake up and apply it a second time. A write moves on to the next replica only if the
 first certainly did not take it, or if applying it twice has no effect. The coordinator stops waiting for a primary as
 soon as that node seems to be down.
 
-The primary rejects a change, without starting it, if the change's deadline has passed or cannot be met. By the deadline
-the coordinator has reported an unknown outcome, and applying the change later would surprise the client.
+The primary rejects a write, without starting it, if the write's deadline has passed or cannot be met. By the deadline
+the coordinator has reported an unknown outcome, and applying the write later would surprise the client.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.keyspace import slices_of
 
 Resubmit = Callable[[ChangeBatch, Sequence[int], tuple[int, ...]], None]
-"""The signature of Coordinator.submit: a batch, the indexes of the changes to send, and the node ids to skip."""
+"""The signature of Coordinator.submit: a batch, the indexes of the writes to send, and the node ids to skip."""
 
 
 class ForwardedWrites(HasDeadline):
-    """Tracks changes that were forwarded to one primary, until each has an outcome or moves on to another node.
+    """Tracks writes that were forwarded to one primary, until each has an outcome or moves on to another node.
 
-    The primary reports each outcome as soon as it is known, so one slow change does not delay the others.
+    The primary reports each outcome as soon as it is known, so one slow write does not delay the others.
     """
 
     def __init__(
@@ -64,10 +64,12 @@ class ForwardedWrites(HasDeadline):
         self.deadline_s = batch.deadline_s
         self.slow_after_s = context.clock.monotonic_s() + SLOW_REPLICA_S
         self._waiting = dict(enumerate(indexes))
-        """The changes that have no outcome yet, as a map from the index in the message to the index in the batch."""
+        """The forwarded writes that have no outcome yet, as a map from the index in the message to the index in the
+        batch.
+        """
 
     def send(self, primary: int, rejected_by: tuple[int, ...]) -> None:
-        """Send the changes to `primary`. `rejected_by` lists the nodes that were tried before and must be skipped."""
+        """Send the writes to `primary`. `rejected_by` lists the nodes that were tried before and must be skipped."""
         context = self._context
         batch = self._batch
         self._primary = primary
@@ -86,7 +88,7 @@ class ForwardedWrites(HasDeadline):
         context.transport.send(primary, request, self._on_reply)
 
     def expire(self, now_s: float) -> None:
-        """Report an unknown outcome for the forwarded changes that got no reply before the deadline."""
+        """Report an unknown outcome for the forwarded writes that got no reply before the deadline."""
         self._report_unknown(self._finish())
 
     def on_slow_replicas(self) -> None:
@@ -113,7 +115,7 @@ class ForwardedWrites(HasDeadline):
             self._try_next_node(self._batch)
 
     def _on_primary_lost(self) -> None:
-        """Handle changes that an unreachable primary may have applied already, or may still apply."""
+        """Handle forwarded writes that an unreachable primary may have applied already, or may still apply."""
         _, change = self._batch.changes[next(iter(self._waiting.values()))]
         if isinstance(change, PutChange | AtomicOperation):
             self._report_unknown(self._finish())
@@ -126,7 +128,7 @@ class ForwardedWrites(HasDeadline):
         self._resubmit(batch, self._finish(), (*self._rejected_by, self._primary))
 
     def _finish(self) -> list[int]:
-        """Stop waiting for the primary, and return the batch indexes of the changes that have no outcome."""
+        """Stop waiting for the primary, and return the batch indexes of the writes that have no outcome."""
         self._context.deadlines.discard(self)
         unfinished = list(self._waiting.values())
         self._waiting = {}
@@ -144,14 +146,14 @@ def _unknown_outcome(batch: ChangeBatch, index: int) -> Unknown:
 
 
 def _report_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
-    """Report outcomes with "not applied" replaced by "unknown", as an earlier primary may still apply the changes."""
+    """Report outcomes with "not applied" replaced by "unknown", as an earlier primary may still apply the writes."""
     for index, outcome in outcomes:
         is_rejected = isinstance(outcome, ReplicasUnavailable | NodeOverloaded)
         batch.pending(index).report(_unknown_outcome(batch, index) if is_rejected else outcome)
 
 
 class ForwardHandler:
-    """Admits and proposes the changes that other nodes forward to this node as the primary of their keys."""
+    """Admits and proposes the writes that other nodes forward to this node because it is the primary of their keys."""
 
     def __init__(
         self, primary: Primary, health: NodeHealth, topology: Callable[[], Topology], own_id: int, clock: Clock
@@ -165,11 +167,11 @@ class ForwardHandler:
         self._is_closed = False
 
     def close(self) -> None:
-        """Reject all forwarded changes from now on, because this node is shutting down."""
+        """Reject all writes that other nodes forward from now on, because this node is shutting down."""
         self._is_closed = True
 
     def handle(self, forward: Forward | ForwardMany, age_ms: int, respond: Respond, token: int) -> None:
-        """Propose each forwarded change separately, and reply with each outcome as soon as it is known."""
+        """Propose each forwarded write separately, and reply with each outcome as soon as it is known."""
         began_s = self._now_s()
         remaining_s = (forward.budget_ms - age_ms) / 1000
         is_single = isinstance(forward, Forward)
@@ -206,7 +208,7 @@ class ForwardHandler:
         self._primary.submit(batch, range(count))
 
     def _rejection_reason(self, remaining_s: float, changes: Sequence[tuple[bytes, Change]]) -> str | None:
-        """Return why this node must not start the forwarded changes, or None if it may start them."""
+        """Return why this node must not start the forwarded writes, or None if it may start them."""
         if remaining_s <= 0:
             return "the request had already timed out when it arrived"
         if self._is_closed:

@@ -1,10 +1,10 @@
-"""Queues the changes that wait, in arrival order, for a transaction's intent on their key to be resolved.
+"""Queues the writes that wait, in arrival order, for a transaction to unlock their key.
 
-These queues affect only speed and fairness. Safety does not depend on them, because a change that depends on the value
-never applies to an intent. Plain puts wait too. Otherwise no transaction could finish on a key that is written
-constantly.
+A transaction locks a key by storing an *intent* in place of its value. These queues affect only speed and fairness.
+Safety does not depend on them, because a write that depends on the value is never applied to a locked key.
+Unconditional puts wait too. Otherwise no transaction could finish on a key that is written constantly.
 
-To avoid deadlock, a transaction that holds other keys does not wait for a transaction with priority, which may be
+To avoid deadlock, a transaction that has locked other keys does not wait for a transaction with priority, which may be
 waiting for those keys.
 """
 
@@ -23,29 +23,34 @@ from kvstore.cluster.model.requests import NodeOverloaded
 from kvstore.storage.record import Record
 
 INTENT_CHECK_INTERVAL_S = 0.25
-"""How long an intent may exist before the primary checks that its transaction is still running, and the time between
-two such checks."""
+"""How long a transaction may keep a key locked before the primary checks that the transaction is still running. The
+check repeats at the same interval.
+"""
 LONG_QUEUE = 8
-"""With at least this many waiters, transactions that are about to time out are moved to the back of the queue."""
+"""When this many writes wait for a locked key, transactions that are about to time out move to the back of the queue.
+"""
 HOLD_TIMES_LEFT_MIN = 2
-"""In a long queue, a transaction gets the key only if its remaining time is at least this multiple of the time for
-which the previous transaction held the key."""
+"""How much time a transaction must have left to get a key for which many others wait. The unit is the time for which
+the previous transaction kept the key locked.
+"""
 NEVER = float("inf")
 
 
 class IntentWaitQueue(HasDeadline):
-    """The changes that wait for the intent on one key. The queue exists while the key has an intent or waiters."""
+    """The writes that wait for a transaction to unlock one key. The queue exists while the key is locked or has
+    waiters.
+    """
 
     def __init__(self, queues: IntentWaitQueues, key: bytes) -> None:
         self._queues = queues
         self.key = key
         self.holder: TxnAttempt | None = None
-        """The transaction attempt whose intent is on the key."""
+        """The transaction attempt that has locked the key."""
         self.held_since_s = 0.0
         self.waiting: deque[PendingWrite] = deque()
 
     def expire(self, now_s: float) -> None:
-        """Reject the waiting changes whose deadline has passed. None of them was applied."""
+        """Reject the waiting writes whose deadline has passed. None of them was applied."""
         overdue = [write for write in self.waiting if write.deadline_s <= now_s]
         self.waiting = deque(write for write in self.waiting if write.deadline_s > now_s)
         self.deadline_s = min((write.deadline_s for write in self.waiting), default=NEVER)
@@ -54,7 +59,11 @@ class IntentWaitQueue(HasDeadline):
             write.report(NodeOverloaded(RETRY_AFTER_S))
 
     def on_slow_replicas(self) -> None:
-        """Check on a slow intent holder, or wake more waiters if the last woken transaction wrote no intent."""
+        """React when the queue of a key makes no progress.
+
+        If a transaction has locked the key, check whether that transaction is still running. Otherwise wake the next
+        waiting writes.
+        """
         if self.holder is None:
             self._queues.wake_next(self)
         else:
@@ -70,7 +79,7 @@ class IntentWaitQueue(HasDeadline):
         self.waiting.rotate(-len(list(expiring)))
 
     def reject_intents(self, should_reject: Callable[[WriteIntent], bool]) -> None:
-        """Reject the waiting intents that match `should_reject` as busy. Their coordinators retry the transactions."""
+        """Reject the waiting transactions that match `should_reject` as busy. Their coordinators then retry them."""
         waiting = self.waiting
         self.waiting = deque()
         rejected: list[PendingWrite] = []
@@ -83,7 +92,10 @@ class IntentWaitQueue(HasDeadline):
             write.report(BUSY)
 
     def on_checked(self, holder: TxnAttempt, *, is_over: bool) -> None:
-        """Finish a check of `holder`'s intent: wake the waiters if `is_over`, and otherwise schedule the next check."""
+        """Handle the result of checking on `holder`, the transaction that locked the key.
+
+        If the transaction is over, wake the waiting writes. Otherwise schedule the next check.
+        """
         if self.holder == holder and is_over:
             self._queues.wake_next(self)
         elif self.holder == holder:
@@ -91,29 +103,30 @@ class IntentWaitQueue(HasDeadline):
 
 
 class IntentWaitQueues:
-    """The intent wait queues of one primary, by key."""
+    """A primary's queues of writes that wait for transactions to unlock keys, with one queue per key."""
 
     check_intent: Callable[[IntentWaitQueue, TxnAttempt], None]
-    """The callback that was registered with `subscribe_slow_intents`."""
+    """The callback that checks on a transaction which has kept a key locked for a long time."""
 
     def __init__(self, context: ProtocolContext, requeue: Callable[[bytes, list[PendingWrite]], None]) -> None:
-        """`requeue(key, writes)` must put the writes at the front of the primary's queue for the key."""
+        """Create the queues. `requeue(key, writes)` must put woken writes at the front of the key's write queue."""
         self.context = context
         self._requeue = requeue
         self.by_key: dict[bytes, IntentWaitQueue] = {}
 
     def subscribe_slow_intents(self, check_intent: Callable[[IntentWaitQueue, TxnAttempt], None]) -> None:
-        """Register the one callback that checks intents which have been on their key for a long time.
+        """Register the callback that checks on a transaction which has kept a key locked for a long time.
 
-        The callback must resolve the intent if its transaction was abandoned, and then call the queue's `on_checked`.
-        It is not a constructor argument, because the transaction service that provides it depends on the primary.
+        The callback must unlock the key if the transaction was abandoned, and then call the queue's `on_checked`. It is
+        not a constructor argument, because the transaction service that provides it depends on the primary.
         """
         self.check_intent = check_intent
 
     def on_committed(self, key: bytes, change: object, record: Record | None, *, is_new: bool) -> None:
-        """Update the key's queue after a proposal has left `record` on a majority.
+        """Note whether a key's newly committed `record` is locked by a transaction, and wake waiting writes if it is
+        not.
 
-        `is_new` is True if `change` wrote the record, and False if the proposal only found it there.
+        `is_new` is True if `change` wrote the record, and False if the record was already there.
         """
         intent = intent_of(record)
         queue = self.by_key.get(key)
@@ -132,7 +145,7 @@ class IntentWaitQueues:
                 queue.reject_intents(lambda waiter: waiter.holds_other_keys)
 
     def intercept(self, write: PendingWrite) -> bool:
-        """Queue or reject the write if another transaction's intent blocks it. Return False if it may proceed."""
+        """Queue or reject the write if another transaction has locked its key. Return False if it is not blocked."""
         queue = self.by_key.get(write.key)
         if queue is None or queue.holder is None:
             return False
@@ -153,7 +166,7 @@ class IntentWaitQueues:
         return True
 
     def wake_next(self, queue: IntentWaitQueue) -> None:
-        """Wake the waiters of a key whose intent is gone, up to and including the next one that writes an intent."""
+        """Wake the writes that wait for a key that is now unlocked, up to and including the next transaction."""
         now_s = self.context.clock.monotonic_s()
         queue.holder = None
         queue.slow_after_s = now_s + INTENT_CHECK_INTERVAL_S

@@ -20,10 +20,13 @@ from kvstore.cluster.model.requests import NodeOverloaded
 QUEUE_MAX = 1_000
 """The limit on writes that wait for one key. At a few hundred writes per second, more would outlast any timeout."""
 QUEUE_MIN = 32
-"""This many writes may always wait for a key, provided that they can meet their deadlines. With large values, proposals
-are slow, and even a few clients would otherwise count as a long queue."""
+"""This many writes may always wait for one key, provided that they can meet their deadlines. Large values are slow to
+write, so without this minimum even a few clients would be rejected as overload.
+"""
 SHORT_WAIT_S = 0.3
-"""A key's queue counts as short if its wait is at most this long. With 96 clients on one key, it is 0.1 to 0.2 s."""
+"""The longest wait in a key's write queue that does not count as overload. With 96 clients on one key, the wait is 0.1
+to 0.2 s.
+"""
 BURST_S = 0.5
 """How long a key's queue may stay long before writes are rejected. A shorter burst drains by itself."""
 NEWEST_SAMPLE_WEIGHT = 0.2
@@ -40,9 +43,11 @@ class KeyQueue(HasDeadline):
         self.queued_before_proposal = 0
         """How many of the waiting writes were already queued when the running proposal first contacted the replicas."""
         self.reserved_ballot = 0
-        """The prepared ballot that has reserved ballots below it for coalesced writes. See coalescing.py."""
+        """The ballot for the key's next proposal, if the ballots just below it are reserved as versions for writes that
+        will be combined into that proposal. See coalescing.py.
+        """
         self.served = 1
-        """The number of writes that the running proposal completes."""
+        """The number of queued writes that the key's running Paxos proposal completes at once."""
         self._time_per_write_s = 0.0
         """The moving average of a proposal's duration per write. It is 0 until one whole proposal has been timed."""
         self._proposal_began_s = float("-inf")
@@ -71,7 +76,7 @@ class KeyQueue(HasDeadline):
         self.deadline_s = min(self.deadline_s, *(write.deadline_s for write in writes))
 
     def begin_proposal(self, now_s: float) -> None:
-        """Record that the key's next proposal starts now, directly after the previous one, and update the average."""
+        """Record that the key's next Paxos proposal starts now, and update the average time per write."""
         if self._proposal_began_s > float("-inf"):
             took_s = (now_s - self._proposal_began_s) / self.served
             weight = NEWEST_SAMPLE_WEIGHT if self._time_per_write_s else 1.0

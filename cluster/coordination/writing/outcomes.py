@@ -20,7 +20,7 @@ from kvstore.storage.record import Record, is_intent
 def outcome_of(
     change: Change | Compute, result: Chosen | ChangeRejected, names: tuple[str, ...]
 ) -> ChangeOutcome | ComputeResult:
-    """Return the outcome to report for a change whose Paxos run ended with `result` on the named replicas."""
+    """Convert the result of a write's Paxos run to the outcome for the client. `names` are the replicas involved."""
     match change, result:
         case Compute(), _:
             return ComputeResult(result.record, isinstance(result, Chosen))

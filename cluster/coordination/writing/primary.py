@@ -58,12 +58,13 @@ from kvstore.storage.record import Record
 
 KEY_FROM_THE_FUTURE = "the timestamp in the request's idempotency key is ahead of this node's clock"
 PREPARES_MAX = 512
-"""The limit on keys in one prepare round. A replica may have to load every key from disk before it can reply."""
+"""The limit on keys in one Paxos prepare message. A replica may have to load every key from disk before it can reply.
+"""
 log = structlog.get_logger()
 
 
 class Primary:
-    """Queues and proposes the strong changes of the keys for which this node is the primary."""
+    """Queues and proposes the strong writes of the keys for which this node is the primary."""
 
     def __init__(
         self,
@@ -83,19 +84,21 @@ class Primary:
         self._clock_offset_max_ms = int(clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
         self.queues: dict[bytes, KeyQueue | None] = {}
-        """One entry for each key that has a running proposal. The value is None until a second write has to wait."""
+        """The queue of waiting writes for each key that is being written. The value is None until a second write has to
+        wait.
+        """
         self._tick_batch = TickBatch(context, topology, self._propose, in_any_order=True)
         self._cas_queues = CasQueues(context, partial(self.submit, from_cas_queue=True))
         self.intent_waiters = IntentWaitQueues(context, self._requeue)
         self.rejected = 0
-        """The number of changes that were rejected because their key's queue was too long."""
+        """The number of writes that were rejected because their key's queue was too long."""
         self._start_filter: Callable[[PendingWrite], bool] | None = None
 
     def submit(self, batch: ChangeBatch, indexes: Sequence[int] = (0,), *, from_cas_queue: bool = False) -> None:
-        """Propose the batch's changes at `indexes`, each after the earlier changes of its key have finished.
+        """Propose the batch's writes at `indexes`, each after the earlier writes of its key have finished.
 
-        Each change gets exactly one outcome, by its deadline. `from_cas_queue` is True if the compare-and-set queue has
-        already admitted the change, so that it must not be queued there again.
+        Each write gets exactly one outcome, by its deadline. `from_cas_queue` is True if the write has already waited
+        in the compare-and-set queue, so that it must not be queued there again.
         """
         changes = batch.changes
         is_new_single = len(indexes) == 1 and not from_cas_queue
@@ -114,19 +117,23 @@ class Primary:
                 self._tick_batch.add(write)
 
     def set_start_filter(self, may_start: Callable[[PendingWrite], bool] | None) -> None:
-        """Install a callback that is consulted just before each write is proposed, or remove it by passing None.
+        """Install a callback that decides whether each write may start, or remove the callback by passing None.
 
-        primary_handoff.py installs the filter only while the primary role is moving, so that other writes pay nothing
-        for it. If the callback returns False, it must call `resume` for the write or `release` for its key.
+        The callback is installed only while the primary role moves to another node (primary_handoff.py), so it costs
+        nothing at other times. If the callback returns False, it must call `resume` for the write or `release` for its
+        key.
         """
         self._start_filter = may_start
 
     def resume(self, write: PendingWrite) -> None:
-        """Propose a write that the start filter has held back."""
+        """Propose a write that was held back while the primary role moved between nodes."""
         self._tick_batch.add(write)
 
     def _admit(self, write: PendingWrite) -> bool:
-        """Register an attempt of a retry-safe write, which is never batched. Return False if it was rejected."""
+        """Register the write's request id (idempotency key), if it has one. Return False if the write was rejected.
+
+        A write with a request id always arrives alone, never in a batch.
+        """
         request = retries.request_id_of(write.change)
         if request is None or self._rules.unprepared.admit(write.key, write.change, request, self._topology()):
             return True
@@ -170,7 +177,7 @@ class Primary:
     # -- rounds that several keys share ------------------------------------------------------------------------------
 
     def _propose(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
-        """Start writes that have the same replicas, each on the cheapest path that the rules allow."""
+        """Start writes that have the same replicas, each with as few Paxos round trips as is safe."""
         accepts: list[Accept] = []
         accept_writes: list[PendingWrite] = []
         unprepared_accepts: list[Accept] = []
@@ -243,16 +250,17 @@ class Primary:
     def send_accepts(
         self, accepts: list[Accept], writes: list[PendingWrite], targets: Sequence[int], topology: Topology
     ) -> None:
-        """Start accept rounds that send the accepts of these writes to the target replicas."""
+        """Send the Paxos accepts of these writes to the target replicas, batched into as few messages as possible."""
         for request, chunk in split_accepts(accepts, writes):
             call_safely(AcceptRound(self, targets, topology, topology.majority, request, chunk).begin)
 
     def continue_prepared(
         self, write: PendingWrite, prepared: PreparedBallot, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
-        """Continue a write whose ballot the given replicas have just promised.
+        """Continue a write after a majority of replicas has granted its Paxos prepare.
 
-        Return the accept that the caller must send, or None if the write has finished or has started a full Paxos run.
+        Return the accept message that the caller must send, or None if the write has finished or has fallen back to a
+        full Paxos run.
         """
         key = write.key
         change = write.change
@@ -269,7 +277,7 @@ class Primary:
         return accept
 
     def _startable(self, writes: list[PendingWrite]) -> list[PendingWrite]:
-        """Return the writes that have to wait neither for a primary handoff nor for a transaction's intent."""
+        """Return the writes that can start now. The others wait for a change of primary, or for a locked key."""
         if self._start_filter is not None:
             writes = list(filter(self._start_filter, writes))
         if self.intent_waiters.by_key:
@@ -277,7 +285,7 @@ class Primary:
         return writes
 
     def _wait_for_intent(self, write: PendingWrite) -> bool:
-        """Pass the write to its key's intent wait queue if an intent blocks it, and return True in that case."""
+        """Queue or reject the write if a transaction has locked its key, and return True in that case."""
         if is_blocked := self.intent_waiters.intercept(write):
             self.release(write.key)
         return is_blocked
@@ -285,9 +293,9 @@ class Primary:
     def _prepared_accept(
         self, key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int
     ) -> Accept | None:
-        """Return the accept for a change under a prepared ballot.
+        """Return the Paxos accept message for a write, using a ballot that the replicas promised in advance.
 
-        If the change cannot take the fast path, return None and keep the ballot prepared.
+        If the write needs a full Paxos run instead, return None and keep the ballot for later use.
         """
         accept = None
         try:
@@ -301,9 +309,9 @@ class Primary:
     def _coalesced_accept(
         self, write: PendingWrite, prepared: PreparedBallot, queue: KeyQueue, topology: Topology
     ) -> tuple[PendingWrite, Accept | None]:
-        """Combine a write with as many queued writes of its key as possible, under a prepared ballot.
+        """Combine a write with as many queued writes of its key as possible, so that they share one Paxos proposal.
 
-        Return the write that stands for the combined run and its accept, which is None if there is no fast path.
+        Return the combined write and its accept message. The message is None if the write needs a full Paxos run.
         """
         next_ballot = self.context.ballots.next_ballot(reserved=RESERVED_BALLOTS)
         key = write.key
@@ -340,13 +348,13 @@ class Primary:
     def run_full_paxos(
         self, write: PendingWrite, topology: Topology, sent: Accept | None = None, just_promised: tuple[int, ...] = ()
     ) -> None:
-        """Run the full protocol for one write.
+        """Run Paxos for one write on its own, without batching it with other keys.
 
         Args:
             write: The write to propose.
             topology: The topology under which the write started.
-            sent: The accept that a shared round has already sent for the write, if any.
-            just_promised: The replicas that have just promised the key's prepared ballot, if any.
+            sent: The accept that was already sent for the write as part of a batch, if any.
+            just_promised: The replicas that have just granted a prepare for the write, if any.
         """
         key = write.key
         change = write.change
@@ -377,7 +385,7 @@ class Primary:
         ).start()
 
     def on_decided(self, write: PendingWrite, topology: Topology, result: Chosen | ChangeRejected | Uncertain) -> None:
-        """Handle the result of a write's proposal: report it, wait for an intent, or wait for more replicas."""
+        """Report the result of a write's Paxos run, unless the write must wait for a locked key or more replicas."""
         batch = write.batch
         key = write.key
         change = write.change
@@ -409,7 +417,7 @@ class Primary:
             self.finish(write, logged or outcome_of(change, result, names))
 
     def _on_timeout(self, write: PendingWrite, proposer: Proposer) -> None:
-        """Report a Paxos run that missed its deadline: unknown if it may be applied, and unavailable otherwise."""
+        """Report a write that timed out: "unknown outcome" if it may still be applied, and "unavailable" otherwise."""
         needed = write.batch.needed
         if proposer.sent is None and not proposer.may_be_applied:
             self.finish(write, ReplicasUnavailable(needed, proposer.promised, ()))
@@ -422,7 +430,10 @@ class Primary:
         write.report(outcome)
 
     def _reject_conflicting(self, key: bytes, committed: Record | None, names: tuple[str, ...]) -> None:
-        """Report a conflict to the puts that waited during the whole proposal and fail on the committed record."""
+        """Reject the queued conditional puts whose conditions fail on the record that was just committed.
+
+        Only puts that were already queued when the record's proposal started can be rejected in this way.
+        """
         queue = self.queues[key]
         if queue is None or not queue.queued_before_proposal:
             return

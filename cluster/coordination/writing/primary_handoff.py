@@ -34,9 +34,11 @@ OLD_PEER_WAIT_S = 0.2
 REDIRECT_S = 1.0
 """How long a previous primary redirects writes. By then all nodes know the new primary."""
 REDIRECTS_MAX = 3
-"""How often one write may be redirected. Until the next heartbeat, two nodes may each regard the other as primary."""
+"""How many times one write may be redirected to another primary. The limit prevents a loop, because two nodes may each
+regard the other as primary until the next heartbeat.
+"""
 POLL_S = 0.002
-"""How often a primary handoff checks the condition that it is waiting for."""
+"""The polling interval of a node that waits for the primary role to move to or from another node."""
 
 
 class PrimaryHandoff:
@@ -59,7 +61,9 @@ class PrimaryHandoff:
         self._own_id = own_id
         self._now_s = context.clock.monotonic_s
         self._holds: list[Container[int]] = []
-        """For each handoff in progress, the partitions whose writes it holds back."""
+        """The partitions whose writes are held back, with one set for each transfer of the primary role that is in
+        progress.
+        """
         self._held: dict[bytes, PendingWrite] = {}
         self._redirect_until_s = float("-inf")
         self._is_stepping_down = False
@@ -95,7 +99,7 @@ class PrimaryHandoff:
             )
 
     def on_replicas_changed(self, before: Topology) -> None:
-        """Start the handoffs that are needed because partitions have other replicas than in the topology `before`."""
+        """Take over or give up the primary role for the partitions whose replicas differ from the topology `before`."""
         primary_of = self._context.peer_health.primary_of
         own_id = self._own_id
         pairs = enumerate(zip(before.replica_ids, self._topology().replica_ids, strict=True))
@@ -119,7 +123,7 @@ class PrimaryHandoff:
         respond(token, RebalancingAck())
 
     async def step_down(self, announce: Callable[[], None]) -> None:
-        """Give up the primary role at shutdown: finish running proposals, call `announce`, and redirect the rest."""
+        """Give up the primary role at shutdown: finish running writes, call `announce`, and redirect the others."""
         all_partitions = range(self._topology().partitions)
         self._is_stepping_down = True
         self._hold(all_partitions)

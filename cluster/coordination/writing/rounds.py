@@ -33,17 +33,19 @@ from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.runtime.tasks import call_safely
 
 FALLBACK_DELAY_S = 0.05
-"""How long a write that one replica did not grant waits for the other replicas before it leaves the shared round.
-Healthy replicas reply in a fraction of this time."""
+"""After one replica has refused a write in a batch, how long the write waits for the other replicas before it is
+retried on its own. Healthy replicas reply in a fraction of this time.
+"""
 ROUND_BYTES_MAX = 1024 * 1024
-"""The size limit of an accept message, not counting its last accept. Every write in the message waits for the whole
-message, and the message must fit in a frame."""
+"""The size at which a batch of writes to a replica is split into another message. The last write may exceed the limit.
+Every write in a message waits for the whole message, and the message must fit in a network frame.
+"""
 ACCEPT_OVERHEAD_BYTES = 100
-"""The estimated encoded size of an accept without its key, value and content type."""
+"""The estimated encoded size of a Paxos accept message without its key, value and content type."""
 FENCE_OVERHEAD_BYTES = 12
 """The estimated encoded size of a fencing token without its lock name."""
 REQUEST_BYTES = 64
-"""The estimated encoded size of one entry in a record's request log."""
+"""The estimated encoded size of one entry in a key's log of recent request ids."""
 
 
 class TickBatch:
@@ -107,7 +109,7 @@ class TickBatch:
 
 
 def _merge_groups(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[ReplicaQuorum, list[PendingWrite]]:
-    """Merge the groups that have the same set of replicas. A merged group keeps the replica order of its first part."""
+    """Merge groups of writes that have the same replicas in a different order. The first group's order is kept."""
     first_of: dict[object, ReplicaQuorum] = {}
     merged: dict[ReplicaQuorum, list[PendingWrite]] = {}
     for voters, writes in groups.items():
@@ -117,7 +119,7 @@ def _merge_groups(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[Repli
 
 
 class RoundOwner(Protocol):
-    """The component that starts a round and continues its writes afterwards: the primary or the weak writer."""
+    """The component that sends a batch of writes to replicas and handles the results: a Primary or a WeakWriter."""
 
     context: ProtocolContext
 
@@ -126,15 +128,16 @@ OwnerType = TypeVar("OwnerType", bound=RoundOwner)
 
 
 class Round(HasDeadline, Generic[OwnerType]):
-    """Sends one request for many keys to their replicas, and counts the votes for each key.
+    """Sends one message with many writes to their replicas, and counts the votes for each write.
 
-    Subclasses define what happens to a write that reaches a quorum, needs its own protocol run, or times out. A
-    position is the index of a write in the round's request.
+    Subclasses define what happens to a write that reaches a quorum, must be retried on its own, or times out. A
+    *position* is the index of a write in the message.
     """
 
     hedges = False
-    """True if the writes' own protocol runs can finish without slow replicas. Once any replica has failed the request,
-    the writes of such a round do not wait for slow replicas either."""
+    """True if a write that is retried on its own can finish without slow replicas. In that case, the batch stops
+    waiting for slow replicas soon after any replica has failed.
+    """
 
     def __init__(
         self,
@@ -156,13 +159,15 @@ class Round(HasDeadline, Generic[OwnerType]):
         self.unreachable: list[int] = []
         """The replicas from which no reply will come."""
         self.unpromised: set[int] = set()
-        """The positions of the accepts that some replica took without also promising the next ballot."""
+        """The indexes of the writes that some replica accepted without also promising a ballot for the key's next
+        write.
+        """
         self._undecided = dict.fromkeys(range(len(writes)))
-        """The positions of the writes that are still in this round."""
+        """The indexes of the writes in this batch that are still waiting for a quorum."""
         self._granted_by: list[int] = []
         """The replicas that have replied and granted every write except those that they listed as skipped."""
         self._skipped_by: dict[int, list[int]] = {}
-        """For each position that some replica did not grant, the replicas that did not grant it."""
+        """The replicas that refused or skipped each write, by the write's index in the batch."""
         self._outstanding = set(targets)
         self.epoch = topology.epoch
         self.count_votes = vote_counter(writes, topology)
@@ -171,11 +176,11 @@ class Round(HasDeadline, Generic[OwnerType]):
     # -- implemented by subclasses -----------------------------------------------------------------------------------
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
-        """Continue the writes at `positions`, which the quorum `node_ids` has granted."""
+        """Continue the writes with the indexes `positions`, for which the replicas `node_ids` have formed a quorum."""
         raise NotImplementedError
 
     def fall_back(self, position: int) -> None:
-        """Start a separate protocol run for a write that did not reach a quorum in this round."""
+        """Retry a write on its own, because it did not reach a quorum as part of this batch."""
         raise NotImplementedError
 
     def on_timeout(self, position: int) -> None:
@@ -185,7 +190,7 @@ class Round(HasDeadline, Generic[OwnerType]):
     # -- sending and counting ----------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Send the request as soon as the ballot clock's ceiling on disk covers the request's ballots."""
+        """Send the batch to the replicas, as soon as an upper bound on its Paxos ballots is on this node's disk."""
         self.context.deadlines.add(self)
         self.context.ballots.when_durable(self._send)
 
@@ -218,7 +223,7 @@ class Round(HasDeadline, Generic[OwnerType]):
         return self.hedges and len(self._granted_by) + len(self._outstanding) < len(self.targets)
 
     def _tally(self) -> None:
-        """Continue the writes that have reached a quorum, and fall back for the writes that no longer can."""
+        """Continue the writes that have reached a quorum, and retry separately those that can no longer reach one."""
         skipped_by = self._skipped_by
         count = self.count_votes
         quorum = self._quorum
@@ -246,7 +251,7 @@ class Round(HasDeadline, Generic[OwnerType]):
             call_safely(self.fall_back, position)
 
     def granted_by(self, position: int) -> tuple[int, ...]:
-        """Return the replicas that have granted the write at `position` so far."""
+        """Return the replicas that have so far voted for the write with index `position` in the batch."""
         skipped_by = self._skipped_by.get(position, ())
         return tuple([node_id for node_id in self._granted_by if node_id not in skipped_by])
 
@@ -267,7 +272,7 @@ class Round(HasDeadline, Generic[OwnerType]):
             self._finish()
 
     def on_slow_replicas(self) -> None:
-        """Fall back for the writes that one replica did not grant, instead of waiting for possibly paused replicas."""
+        """Stop waiting for slow replicas, and separately retry the writes that another replica did not grant."""
         self.slow_after_s = float("inf")
         self._fall_back_all(
             [position for position in self._undecided if self._is_hedging or position in self._skipped_by]
@@ -282,7 +287,7 @@ def vote_counter(writes: Sequence[PendingWrite], topology: Topology) -> VoteCoun
 
 
 def split_accepts(accepts: list[Accept], writes: list[PendingWrite]) -> Iterator[tuple[AcceptMany, list[PendingWrite]]]:
-    """Split accepts into messages of about ROUND_BYTES_MAX at most, and yield each message with its writes."""
+    """Split Paxos accepts into messages of about ROUND_BYTES_MAX at most, and yield each message with its writes."""
     first = 0
     size = 0
     for last, accept in enumerate(accepts, 1):
@@ -294,7 +299,7 @@ def split_accepts(accepts: list[Accept], writes: list[PendingWrite]) -> Iterator
 
 
 def encoded_size(accept: Accept) -> int:
-    """Estimate the size of an accept on the wire, in bytes."""
+    """Estimate the size of a Paxos accept message on the wire, in bytes."""
     record = accept.record
     size = ACCEPT_OVERHEAD_BYTES + len(accept.key) + len(record.value or b"") + len(record.content_type)
     if record.fences is not None:

@@ -1,7 +1,7 @@
-"""The rounds that a primary sends for strong writes, and what it does with their replies.
+"""The batched Paxos prepare and accept rounds that a primary sends for strong writes.
 
-rounds.py sends one message for many keys and counts the votes. The classes here turn the result for each key into the
-next step of its write: an outcome, an accept, or a run of the full protocol for that key alone.
+rounds.py sends one message for many keys and counts the votes. The classes here decide what each write does next:
+report its outcome, send its accept, or run Paxos again on its own.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvstore.cluster.runtime.tasks import call_safely
 
 
 class StrongRoundOwner(Protocol):
-    """The part of a Primary that its rounds use. primary.py documents these members."""
+    """The members of Primary that batched Paxos rounds use. primary.py documents these members."""
 
     context: ProtocolContext
     prepared: PreparedBallots
@@ -38,15 +38,15 @@ class StrongRoundOwner(Protocol):
     def send_accepts(
         self, accepts: list[Accept], writes: list[PendingWrite], targets: Sequence[int], topology: Topology
     ) -> None:
-        """Start accept rounds for these writes."""
+        """Send the Paxos accepts of these writes to the target replicas."""
 
     def continue_prepared(
         self, write: PendingWrite, prepared: PreparedBallot, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
-        """Continue a write whose ballot has just been promised."""
+        """Continue a write after a majority of replicas has granted its Paxos prepare."""
 
     def run_full_paxos(self, write: PendingWrite, topology: Topology, sent: Accept | None = None) -> None:
-        """Run the full protocol for one write."""
+        """Run Paxos for one write on its own, without batching it with other keys."""
 
     def on_decided(self, write: PendingWrite, topology: Topology, result: Chosen) -> None:
         """Finish a write that a majority has accepted."""
@@ -56,7 +56,7 @@ class StrongRoundOwner(Protocol):
 
 
 class AcceptRound(Round[StrongRoundOwner]):
-    """Sends the accepts of several strong writes in one message."""
+    """Sends the Paxos accepts (phase 2) of several strong writes in one message."""
 
     request: AcceptMany
 
@@ -83,12 +83,12 @@ class AcceptRound(Round[StrongRoundOwner]):
             call_safely(batch.on_outcomes, outcomes)
 
     def fall_back(self, position: int) -> None:
-        """Run the full protocol for an accept that did not reach a majority."""
+        """Retry a write in a Paxos run of its own, because a majority did not accept it as part of the batch."""
         self.owner.contention.note_other_proposer()
         self.owner.run_full_paxos(self.writes[position], self.topology, self.request.accepts[position])
 
     def on_timeout(self, position: int) -> None:
-        """Report an unknown outcome, because the accept was sent and the write's deadline has passed."""
+        """Report an unknown outcome, because the write was sent to the replicas and its deadline has passed."""
         write = self.writes[position]
         acks = len(self.granted_by(position))
         version = self.request.accepts[position].record.version
@@ -96,12 +96,12 @@ class AcceptRound(Round[StrongRoundOwner]):
 
 
 class PrepareRound(Round[StrongRoundOwner]):
-    """Sends the prepares of plain puts that have no prepared ballot, such as the first put of a key."""
+    """Sends one Paxos prepare message for unconditional puts whose keys have no promise yet, such as new keys."""
 
     request: PrepareMany
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
-        """Send the accepts of the puts whose ballots a majority has promised."""
+        """Start the Paxos accept phase for the puts whose prepares a majority of replicas has granted."""
         next_ballots = self.context.ballots.next_ballots(len(positions))
         writes = [self.writes[position] for position in positions]
         accepts = []
@@ -111,26 +111,27 @@ class PrepareRound(Round[StrongRoundOwner]):
         self.owner.send_accepts(accepts, writes, self.targets, self.topology)
 
     def fall_back(self, position: int) -> None:
-        """Run the full protocol for a key that a majority did not promise."""
+        """Retry a write in a Paxos run of its own, because a majority did not grant its prepare in the batch."""
         self.owner.run_full_paxos(self.writes[position], self.topology)
 
     def on_timeout(self, position: int) -> None:
-        """Report that the write was not applied, because no accept was sent."""
+        """Report that a write which timed out in the Paxos prepare phase was not applied: its value was never sent."""
         write = self.writes[position]
         self.owner.finish(write, ReplicasUnavailable(write.batch.needed, len(self.granted_by(position)), ()))
 
 
 class ComparingPrepareRound(PrepareRound):
-    """Sends the prepares of changes that depend on the stored value.
+    """Sends one Paxos prepare message for several writes that depend on the stored value.
 
-    Each replica replies with a summary of its record. If a majority holds the record that this node has in memory, the
-    change is applied to that record. Any other key falls back to a prepare of its own, which fetches the values.
+    Each replica replies with a short summary of its record instead of the value. If a majority holds the record that
+    this node has in memory, the write is applied to that record. Otherwise the write sends a prepare of its own, which
+    fetches the values.
     """
 
     _summaries: dict[int, list[RecordSummary]]
 
     def begin(self) -> None:
-        """Send the prepares, and collect the summaries from the replies."""
+        """Send the Paxos prepares, and start to collect the replies that say which record each replica holds."""
         self._summaries = {}
         super().begin()
 
@@ -143,7 +144,7 @@ class ComparingPrepareRound(PrepareRound):
         super()._on_reply(node_id, reply)
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
-        """Send the accepts of the keys on which the replicas in `node_ids` agree."""
+        """Start the Paxos accept phase for each key whose replicas `node_ids` hold the same record as this node."""
         primary = self.owner
         replies = [self._summaries[node_id] for node_id in node_ids]
         accepts: list[Accept] = []

@@ -1,6 +1,7 @@
-"""Decides when a retry-safe put may skip the prepare, although it then cannot read the key's request log.
+"""Decides when a put with a request id (an idempotency key) may skip the Paxos prepare phase.
 
-Such a put must never be ordered after another attempt of the same request. Three rules ensure that:
+A put that skips the prepare cannot read the key's log of request ids, so it cannot tell whether it is a duplicate. It
+must therefore never be ordered after another attempt of the same request. Three rules ensure that:
 
 1. Only the key's owner skips the prepare. The owner is the first node of the replica set, while no members change.
 2. The owner does so only the first time that it sees an id, and under a ballot at most FRESH_MS after the id's time.
@@ -22,12 +23,15 @@ from kvstore.storage.record import ReplicaState
 from kvstore.storage.request_log import RequestId
 
 FRESH_MS = 250
-"""A request that takes longer to reach the owner pays for a prepare. Other nodes move their ballots ahead by twice
-this, so that the ballot which they prepare with one write is still high enough for the next."""
+"""The maximum age of a request id for which a put may skip the Paxos prepare phase.
+
+Only a key's first replica skips the prepare. Other nodes move their ballots ahead by twice this time, so that a ballot
+which was promised during one write is still high enough for the next.
+"""
 
 
 class UnpreparedPuts:
-    """Tracks recent request ids at one node, to decide when a retry-safe put may skip the prepare phase."""
+    """Tracks the request ids that this node saw recently, to decide when a put may skip the Paxos prepare phase."""
 
     def __init__(self, ballots: BallotClock, own_id: int, clock_offset_max_s: float) -> None:
         self._ballots = ballots
@@ -39,11 +43,17 @@ class UnpreparedPuts:
         self._arrivals: deque[RequestId] = deque()
 
     def topology_changed(self) -> None:
-        """Stop skipping the prepare for request ids that a previous owner may have seen, allowing for clock skew."""
+        """After a topology change, require a Paxos prepare for all request ids created so far, allowing for clock skew.
+
+        Another node may already have handled those requests.
+        """
         self._owner_since_ms = max(self._owner_since_ms, self._ballots.latest_ms() + self._skew_ms)
 
     def admit(self, key: bytes, change: object, request: RequestId, topology: Topology) -> bool:
-        """Record an attempt and advance the ballot clock past its id's time. Return False if that is too far ahead."""
+        """Count an attempt of a write, and make this node's next ballots later than the timestamp in its request id.
+
+        Return False if that timestamp is too far in the future.
+        """
         ballots = self._ballots
         if request.created_ms > ballots.now_ms() + self._skew_ms + FRESH_MS:
             return False
@@ -68,7 +78,11 @@ class UnpreparedPuts:
         return is_first_replica and request.created_ms > self._owner_since_ms
 
     def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:
-        """Return the ballot that a proposal must exceed to beat the key owner's unprepared put, or NONE (rule 3)."""
+        """Return the ballot that this node's proposal of a put must exceed, or NONE if there is no such bound.
+
+        The key's first replica may have sent another attempt of the same put without a Paxos prepare. A higher ballot
+        ensures that the other attempt cannot be applied after this one.
+        """
         if type(change) is not PutChange or change.request_id is None or not is_unconditional_put(change):
             return NONE
         if self._is_owner(key, change.request_id, topology):
@@ -76,9 +90,9 @@ class UnpreparedPuts:
         return ballot_of(change.request_id.created_ms + FRESH_MS + 1, 0, 1)
 
     def may_skip_prepare(self, request: RequestId, ballot: int, own: ReplicaState | None) -> bool:
-        """Return True if the key's owner may skip the prepare: this is a first attempt, and it is recent (rule 2).
+        """Return True if a put may skip the Paxos prepare phase, because its request id is recent and not seen before.
 
-        `own` is the key's cached state in this node's replica.
+        Call this method only on the key's first replica. `own` is the key's cached state in that replica.
         """
         log = own.record.requests if own is not None and own.record is not None else None
         if (

@@ -45,8 +45,9 @@ from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 
 HINT_AFTER_S = 1.0
-"""How long an eventual write waits for a replica before it is stored as a hint, unless half of its timeout is shorter.
-A healthy replica replies much sooner."""
+"""How long an eventual write waits for any replica before it is stored as a hint. The wait is at most half of the
+write's timeout. A healthy replica replies much sooner.
+"""
 HINT_STORAGE_FULL = (
     "no replica of the key is available, and this node's hint storage is full (hints_bytes_max). "
     "Bring the missing nodes back, or raise --hints-bytes-max"
@@ -75,7 +76,7 @@ class WeakWriter:
         self.store_displaced = store_displaced
         self._clock_offset_max_s = clock_offset_max_s
         self.in_flight: dict[int, bytes] = {}
-        """A map from version to key of the running writes, which may exist nowhere but in this node's memory."""
+        """The key of each running weak write, by version. Such a write may so far exist only in this node's memory."""
         self._announcer = WeakWriteAnnouncer(context, topology().partitions)
         self._tick_batch = TickBatch(context, topology, self._start)
 
@@ -96,7 +97,7 @@ class WeakWriter:
             self._tick_batch.add(PendingWrite(batch, index, key, change, batch.deadline_s))
 
     def _start(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
-        """Start writes that have the same replicas, in shared rounds where possible."""
+        """Start weak writes that have the same replicas, batched into shared messages where possible."""
         by_quorum: dict[int, tuple[list[Accept], list[PendingWrite]]] = {}
         available = vote_counter(writes, topology)(alive)
         for write in writes:
@@ -122,9 +123,9 @@ class WeakWriter:
                 call_safely(_WeakRound(self, alive, topology, needed, request, chunk).begin)
 
     def _ensure_announced(self, write: PendingWrite, record: Record, topology: Topology) -> bool:
-        """Return True if the key's primary already knows about weak writes in the key's partition.
+        """Return True if the key's primary already expects weak writes in the key's partition.
 
-        Otherwise send this write to the primary first, let it continue in its own protocol run, and return False.
+        Otherwise return False, and send this write separately: first to the primary, then to the other replicas.
         """
         key = write.key
         primary = topology.replicas_of(key)[0]
@@ -180,7 +181,7 @@ class _WeakRound(Round[WeakWriter]):
             call_safely(batch.on_outcomes, outcomes)
 
     def fall_back(self, position: int) -> None:
-        """Retry a weak write that did not reach its quorum in a protocol run of its own."""
+        """Retry a weak write on its own, because it did not reach its quorum as part of the batch."""
         self._separate_run(position, ()).start(is_any_replica_up=True)
 
     def on_timeout(self, position: int) -> None:
@@ -188,7 +189,7 @@ class _WeakRound(Round[WeakWriter]):
         self._separate_run(position, self.granted_by(position)).on_too_few_acks()
 
     def _separate_run(self, position: int, node_ids: tuple[int, ...]) -> _WeakWriteRun:
-        """Return a protocol run that takes over the write at `position`, which the replicas `node_ids` already have."""
+        """Return an object that finishes one weak write of this batch on its own. `node_ids` already have the write."""
         record = self.request.accepts[position].record
         run = _WeakWriteRun(self.owner, self.writes[position], record, self.topology)
         run.note_sent(self.topology.names(node_ids), self.unreachable)
@@ -196,9 +197,9 @@ class _WeakRound(Round[WeakWriter]):
 
 
 class _WeakWriteRun(HasDeadline):
-    """Completes one weak write outside a shared round, and stores it as a hint or a displaced write if necessary.
+    """Completes one weak write outside a batch, and stores it on this node for later delivery if necessary.
 
-    The run is registered with the deadline timer only while it waits for this node's own disk.
+    The object is registered with the deadline timer only while it waits for this node's own disk.
     """
 
     def __init__(self, writer: WeakWriter, write: PendingWrite, record: Record, topology: Topology) -> None:
@@ -237,13 +238,15 @@ class _WeakWriteRun(HasDeadline):
         self._protocol.unreachable = list(unreachable)
 
     def on_announced(self, reply: PeerResult) -> None:
-        """Start the protocol run after the key's primary has replied to the write, or has failed to reply in time."""
+        """Send the weak write to all replicas, after the key's primary has replied to it or has failed to reply in
+        time.
+        """
         if not is_certainly_not_accepted(reply, self._record):
             self.note_sent((), [])
         self.start(is_any_replica_up=True)
 
     def start(self, is_any_replica_up: bool) -> None:
-        """Send the write to its replicas, or store it as an only-copy hint if none of them is up."""
+        """Send the write to its replicas. If none of them is up, store the write only on this node, as a hint."""
         if not is_any_replica_up:
             self._store_only_copy()
             return
@@ -301,7 +304,7 @@ class _WeakWriteRun(HasDeadline):
     # -- too few replicas have accepted the write, and it cannot be retried now --------------------------------------
 
     def on_too_few_acks(self) -> None:
-        """Store the write as a displaced write or an only-copy hint if that is allowed, and otherwise let it fail."""
+        """Handle a write that too few replicas acknowledged: store it for later delivery if allowed, or fail it."""
         writer = self._writer
         protocol = self._protocol
         if protocol.saw_future_version:
@@ -326,15 +329,16 @@ class _WeakWriteRun(HasDeadline):
             self._report_failure()
 
     def _store_only_copy(self) -> None:
-        """Store the write as an only-copy hint.
+        """Store a write that reached no replica as a hint on this node. The hint is then the only copy of the write.
 
-        The ballot clock's ceiling goes to disk first, so that the write's ballot is not issued again after a crash.
+        An upper bound on this node's ballots goes to disk first, so that the write's ballot is not issued again after a
+        crash.
         """
         self._wait_for_disk(on_timeout=self._on_ceiling_timeout)
         self._writer.context.ballots.when_durable(self._add_only_copy_hint)
 
     def _on_ceiling_timeout(self) -> None:
-        """Fail the write, because the ballot clock's ceiling did not reach the disk in time and no hint was stored."""
+        """Fail the write, because this node's disk was too slow and the deadline passed before a hint was stored."""
         self._untrack()
         self._report_failure()
 
@@ -386,7 +390,7 @@ class _WeakWriteRun(HasDeadline):
         self._writer.context.deadlines.add(self)
 
     def expire(self, now_s: float) -> None:
-        """Report an outcome without the disk write, which did not finish before the deadline."""
+        """Respond to the client at the deadline, although this node has not finished saving the write to its disk."""
         self._is_timed_out = True
         self._on_disk_timeout()
 

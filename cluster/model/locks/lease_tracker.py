@@ -21,12 +21,12 @@ RATE_MARGIN = 1.01
 parts per million, so one percent is ample.
 """
 LOCKS_MAX = 100_000
-"""The maximum number of locks whose grants are tracked. If a lock is evicted, its leases count from the start when the
+"""The maximum number of locks whose leases one process times. If a lock is evicted, its lease timers restart when the
 lock is next seen.
 """
 LAST_FENCES_MAX = 10_000
-"""The maximum number of locks whose latest fencing token is remembered. The token lets the tracker recognise a grant
-that has ended, when a caller read the lock's state just before the release.
+"""The maximum number of locks whose latest fencing token is remembered. If a caller read a lock just before its
+release, the fencing token shows that the holder it saw is already gone.
 """
 
 
@@ -37,7 +37,9 @@ class LeaseTracker:
         self._clock = clock
         self._seen: OrderedDict[bytes, dict[GrantId, tuple[float, LockGrant]]] = OrderedDict()
         self._fences: OrderedDict[bytes, int] = OrderedDict()
-        """The latest fencing token of each lock. A grant up to that token has ended unless it is in `_seen`."""
+        """The latest fencing token of each lock. A holder with that token or a lower one is gone, unless it is in
+        `_seen`.
+        """
 
     @property
     def now_s(self) -> float:
@@ -45,7 +47,7 @@ class LeaseTracker:
         return self._clock.monotonic_s()
 
     def observe(self, key: bytes, state: LockState) -> None:
-        """Record the state that this process has just read from, or written to, the lock's register."""
+        """Note a lock's state that this process has just read or written, and start timing any new or renewed lease."""
         before = self._seen.pop(key, {})
         self._fences.pop(key, None)
         self._fences[key] = state.fence
@@ -64,7 +66,7 @@ class LeaseTracker:
             self.observe(key, state)
 
     def expired_grants(self, key: bytes) -> frozenset[GrantId]:
-        """Return the ids of the lock's grants that this process has seen unrenewed for their whole lease."""
+        """Return the ids of the lock's holders that this process has seen go a whole lease without a renewal."""
         now_s = self._clock.monotonic_s()
         seen = self._seen.get(key, {})
         return frozenset(identity for identity, (since_s, grant) in seen.items() if now_s >= _expiry_s(since_s, grant))

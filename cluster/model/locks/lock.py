@@ -29,15 +29,15 @@ from kvstore.cluster.model.locks.state import (
 )
 
 RETRY_DELAY_S = 0.02
-"""The delay before a change of the register is retried after an unknown outcome."""
+"""The delay before an update of a lock's stored state is retried after an unknown outcome."""
 ATTEMPT_S_MIN = 0.001
-"""The minimum timeout for one attempt, so that the register never receives a timeout of zero or less."""
+"""The minimum timeout for one attempt to update a lock, so that the timeout is never zero or negative."""
 
 StateTransition = Callable[[LockState, int], LockState | None]
 
 
 class _ReleasedGrant:
-    """Remembers which grant a release removed, even if an earlier attempt with an unknown outcome removed it."""
+    """Remembers which lock holder a release removed, even if that happened in an attempt whose outcome was unknown."""
 
     def __init__(self, token: bytes, only: GrantId | None) -> None:
         self._token = token
@@ -50,7 +50,7 @@ class _ReleasedGrant:
         self._latest = grant if grant is not None and self._only in (None, grant.identity) else None
 
     def note_unknown_outcome(self) -> None:
-        """Keep the grant that the latest attempt saw, because that attempt may have released it."""
+        """Remember the lock holder that the latest release attempt saw, because that attempt may have removed it."""
         self._before = self._latest or self._before
 
     @property
@@ -67,7 +67,7 @@ class RegisterLock:
         self._register = register
         self._leases = leases
         self.state: LockState | None = None
-        """The state that this object last read or wrote, or None before the first access."""
+        """The lock's state as this object last read or wrote it, or None before the first access."""
 
     async def acquire(self, request: LockRequest, timeout_s: float) -> LockGrant | None:
         """Acquire the lock if it is free or its lease has expired. Return the grant, or None if others hold the lock.
@@ -81,18 +81,18 @@ class RegisterLock:
         return state.grant_for_token(request.token)
 
     async def renew(self, token: bytes, timeout_s: float) -> LockGrant | None:
-        """Restart the lease of the holder with this token, and return its grant.
+        """Restart the lease of the lock holder that the secret `token` identifies, and return the renewed grant.
 
-        Return None if the token does not hold the lock. Raise RegisterError if the register fails.
+        Return None if that client does not hold the lock. Raise RegisterError if the lock's storage fails.
         """
         state = await self._apply(lambda state, _: after_renew(state, token), timeout_s)
         return state.grant_for_token(token)
 
     async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockGrant | None:
-        """Release the grant that the token holds and return that grant, or None if the token does not hold the lock.
+        """Release the lock for the holder that the secret `token` identifies, and return the grant that was released.
 
-        If `only` is given, release the grant only if it has exactly that id, so not if it was renewed since. Raise
-        RegisterError if the register fails.
+        Return None if that client does not hold the lock. If `only` is given, the grant must have exactly that id, so a
+        grant that was renewed since is not released. Raise RegisterError if the lock's storage fails.
         """
         released, _ = await self.release_to_next(token, None, timeout_s, only)
         return released
@@ -132,9 +132,9 @@ class RegisterLock:
     async def _apply(
         self, transition: StateTransition, timeout_s: float, on_unknown: Callable[[], None] | None = None
     ) -> LockState:
-        """Apply a state transition to the register and return the resulting state.
+        """Atomically update the lock's stored state with the function `transition`, and return the resulting state.
 
-        Every transition is safe to repeat, so an unknown outcome is retried until the timeout. `on_unknown` is called
+        Every such update is safe to repeat, so an unknown outcome is retried until the timeout. `on_unknown` is called
         before each retry.
         """
 

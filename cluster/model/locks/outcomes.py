@@ -22,7 +22,7 @@ from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, Replicas
 
 
 class LockGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """Reports that the token holds the lock. The lease lasts `ttl_ms` from when the request was sent."""
+    """Reports that the client holds the lock. The lease lasts `ttl_ms` from when the request was sent."""
 
     owner: str
     fence: int
@@ -31,7 +31,7 @@ class LockGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11
 
 
 class LockReleased(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """Reports that the token held the lock and has released it."""
+    """Reports that the client held the lock and has released it."""
 
     fence: int
     """The fencing token of the released grant, or 0 if the node that released the grant could not determine it."""
@@ -41,22 +41,23 @@ class LockBusy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
     """Reports that the lock was not acquired because other clients hold it."""
 
     owner: str
-    """The owner name of one of the current holders."""
+    """The owner name of one of the lock's current holders."""
     retry_after_s: float
     """The seconds until the first of the current leases expires, unless it is renewed."""
     permits: int
-    """The maximum number of simultaneous holders, as set by the current holders."""
+    """The maximum number of clients that may hold the lock at once, as set by its current holders."""
 
 
 class LockNotHeld(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """Reports that the token does not hold the lock: it never did, it was released, or its lease expired."""
+    """Reports that the client does not hold the lock: it never did, it has released the lock, or its lease expired."""
 
 
 class LockQueued(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
     """Reports that the request is waiting in the lock manager's queue. Clients never see this outcome."""
 
     ticket: int
-    """The waiter's queue ticket. Lower tickets are served first, also after another node becomes the lock manager."""
+    """The waiter's number in the lock's queue. Lower numbers are served first, even if the queue moves to another node.
+    """
 
 
 class HolderStatus(msgspec.Struct, frozen=True, gc=False):
@@ -91,7 +92,8 @@ class LockStatus(msgspec.Struct, frozen=True, gc=False):
     """The current holders. The tuple is empty if the lock is free."""
     waiters: int
     waiting: tuple[WaiterStatus, ...] = ()
-    """The first waiters in queue order. The lock manager may report fewer than `waiters`."""
+    """The clients at the front of the lock's queue, in order. The list may be shorter than the total count `waiters`.
+    """
 
 
 class LockList(msgspec.Struct, frozen=True, gc=False):

@@ -23,7 +23,7 @@ different values.
 
 
 class RegisterResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of changing a register."""
+    """The result of an atomic read-modify-write of a register (a single linearizable value)."""
 
     value: bytes | None
     """The register's value after the change. The value is committed, so no later read returns an older one."""
@@ -32,20 +32,25 @@ class RegisterResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class RegisterError(Exception):
-    """The base class for failures of a register. The subclass says whether the register may have changed."""
+    """The base class for failures to read or update a register (a single linearizable value, such as a lock's state).
+
+    The subclass says whether the value may have changed.
+    """
 
     def __init__(self, reason: object) -> None:
         super().__init__(str(reason))
         self.reason = reason
-        """The underlying failure. For a register in a cluster, this is an outcome from cluster/model/requests.py."""
+        """The underlying failure. In a cluster, this is a request outcome such as ReplicasUnavailable
+        (model/requests.py).
+        """
 
 
 class NotChanged(RegisterError):
-    """The register was unavailable. The change was not applied and never will be. `reason` has the details."""
+    """The stored value was unavailable. The update was not applied and never will be. `reason` has the details."""
 
 
 class MayBeChanged(RegisterError):
-    """The outcome is unknown: the change may have been applied, or may be applied later. `reason` has the details."""
+    """The outcome is unknown: the update may have been applied, or may be applied later. `reason` has the details."""
 
 
 class Register(Protocol):

@@ -29,20 +29,20 @@ TTL_S_MAX = 3_600.0
 """The longest lease. A longer one would keep the lock unavailable for too long after its holder dies."""
 WAIT_S_MAX = 600.0
 PERMITS_MAX = 100
-"""The maximum number of holders of a semaphore. All holders are stored in one register, which is rewritten on every
+"""The maximum number of holders of a semaphore. All holders are stored in one value, which is rewritten on every
 acquire, renewal and release.
 """
 TOKEN_DIGEST_BYTES = 16
 RECENT_MAX = 32
-"""The number of recent fencing tokens that a lock stores. Each adds 9 bytes to every write of the lock's register."""
+"""The number of recent fencing tokens that a lock stores. Each adds 9 bytes to every write of the lock's state."""
 
 _KEY_PREFIX = b"\0lock/"
-"""The key prefix of lock registers. Application keys cannot contain NUL, so they never collide with these keys and
-always sort after them.
+"""The prefix of the internal keys that store locks. Application keys cannot contain NUL, so they never collide with
+these keys and always sort after them.
 """
 
 GrantId = tuple[int, int]
-"""Identifies a grant and its latest renewal, as (fencing token, number of renewals)."""
+"""Identifies one acquisition of a lock and its latest renewal, as (fencing token, number of renewals)."""
 
 
 class LockRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -51,7 +51,7 @@ class LockRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner: str
     """A human-readable name for the client."""
     token: bytes
-    """The digest of the secret that will identify the holder. See token_digest()."""
+    """The hash of the secret token with which the lock's holder will renew or release the lock. See token_digest()."""
     ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=int(TTL_S_MAX * 1000))]
     """The length of the lease: how long the grant lasts without a renewal."""
     permits: Annotated[int, msgspec.Meta(ge=1, le=PERMITS_MAX)] = 1
@@ -68,7 +68,7 @@ class LockGrant(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def identity(self) -> GrantId:
-        """Return the id of the grant, which changes with every renewal."""
+        """Return an id for this acquisition of the lock. The id changes every time the lease is renewed."""
         return self.fence, self.renewals
 
 
@@ -84,7 +84,7 @@ class LockState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The most recently granted fencing tokens, oldest first, up to RECENT_MAX of them."""
 
     def grant_for_token(self, token: bytes) -> LockGrant | None:
-        """Return the grant that belongs to this token digest, or None if the token does not hold the lock."""
+        """Return the grant of the lock holder whose secret token has this hash, or None if there is no such holder."""
         return next((grant for grant in self.grants if grant.token == token), None)
 
     @property
@@ -133,12 +133,12 @@ def after_acquire(
 ) -> LockState | None:
     """Return the lock's state after granting `request`, or None if the request cannot be granted.
 
-    A request cannot be granted if all permits are taken, or if the holders use a different number of permits. The
-    grants in `expired` are removed first, including the requester's own.
+    The holders in `expired` are removed first, even if the requester is one of them. The request fails if the lock is
+    then still full, or if its holders set a different limit on simultaneous holders.
 
-    If the token already holds an unexpired grant, it keeps that grant, so a retry does not take a second permit. The
-    lease is renewed, because the client counts it from the retry, while other processes may have been timing the grant
-    for longer.
+    A requester that already holds the lock keeps its grant, so a retry does not take a second place in a semaphore. Its
+    lease is renewed, because the client counts the lease from the retry, while other processes started timing it
+    earlier.
     """
     own = state.grant_for_token(request.token)
     if own is not None and own.identity not in expired:
@@ -153,7 +153,7 @@ def after_acquire(
 
 
 def after_renew(state: LockState, token: bytes) -> LockState | None:
-    """Return the lock's state after renewing the token's grant, or None if the token does not hold the lock."""
+    """Return the lock's state after renewing a holder's lease, or None if the secret `token` belongs to no holder."""
     grant = state.grant_for_token(token)
     if grant is None:
         return None
@@ -162,10 +162,10 @@ def after_renew(state: LockState, token: bytes) -> LockState | None:
 
 
 def after_release(state: LockState, token: bytes, only: GrantId | None = None) -> LockState | None:
-    """Return the lock's state after releasing the token's grant, or None if the token does not hold the lock.
+    """Return the lock's state after a holder releases it, or None if the secret `token` belongs to no holder.
 
-    If `only` is given, release the grant only if it has exactly that id, so not if it was renewed since. The lock keeps
-    its highest fencing token.
+    If `only` is given, the holder's grant must have exactly that id, so a grant that was renewed since is not released.
+    The lock keeps its highest fencing token.
     """
     grant = state.grant_for_token(token)
     if grant is None or only not in (None, grant.identity):

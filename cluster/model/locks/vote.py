@@ -11,7 +11,7 @@ import msgspec
 from kvstore.cluster.model.locks.register import Register
 
 VALUE_BYTES_MAX = 64 * 1024
-"""The maximum size of a proposal's value as JSON. The limit is small because votes are not meant to store data."""
+"""The maximum size, as JSON, of the value that a candidate proposes in a vote. Votes are not meant to store data."""
 _KEY_PREFIX = b"\0vote/"
 
 
@@ -49,7 +49,7 @@ def vote_key(name: str) -> bytes:
 
 
 class Vote:
-    """Submits proposals to one vote, and reads its decision from the vote's register."""
+    """A one-time election in which the first proposal wins permanently. The winner is stored linearizably."""
 
     def __init__(self, register: Register) -> None:
         self._register = register
