@@ -23,25 +23,31 @@ class StorageBatch:
     states: dict[bytes, ReplicaState] = field(default_factory=dict)
     """The new state of each key, which replaces the stored state."""
     displaced: dict[tuple[bytes, int], Record] = field(default_factory=dict)
-    """Displaced writes to store, by (key, version): weak writes that were overwritten and must be proposed again."""
+    """The overwritten weak writes to store until they are proposed again, by (key, version)."""
     drop_displaced: set[tuple[bytes, int]] = field(default_factory=set)
-    """The (key, version) of displaced writes to delete because they are resolved. Never overlaps `displaced`."""
+    """The (key, version) of overwritten weak writes that no longer need to be kept. Never overlaps `displaced`."""
     metadata: dict[str, bytes] = field(default_factory=dict)
     """Node metadata entries to write, such as the cluster id, the topology and the upper bound of the ballot clock."""
     drop: set[bytes] = field(default_factory=set)
-    """Keys to delete completely, including their promises. Never overlaps `states`."""
+    """Keys to delete completely, including their Paxos promises. None of them is also in `states`."""
     leaves: dict[int, int] = field(default_factory=dict)
-    """The new sum of each hash tree leaf that changed, by leaf number (see cluster/replica/hash_trees.py)."""
+    """The new checksum of each hash tree leaf that changed, by leaf number (see cluster/replica/hash_trees.py)."""
     replaces_all_leaves: bool = False
     """If True, `leaves` replaces all stored hash tree leaves, and every leaf that it omits becomes empty."""
     hints: dict[int, Hint] = field(default_factory=dict)
-    """Hints to store, by hint number. Numbers increase in order of arrival, and reusing a number replaces that hint."""
+    """The hints (writes kept for unreachable replicas) to store, by hint number.
+
+    Numbers increase in order of arrival, and reusing a number replaces that hint.
+    """
     drop_hints: set[int] = field(default_factory=set)
-    """The numbers of hints to delete. Never overlaps `hints`."""
+    """The numbers of the hints (writes kept for unreachable replicas) to delete. Never overlaps `hints`."""
 
 
 LOG_TRUNCATED_METADATA = "log_cut_short"
-"""The name of the metadata entry that explains, in UTF-8, why the node lost commits. Recovery clears it at the end."""
+"""The name of the metadata entry that says, in UTF-8, why the write-ahead log lost commits.
+
+The entry is cleared when the node has recovered its data.
+"""
 
 MEMBERS_CHANGED_METADATA = "members_changed"
 """The name of the metadata entry that records that the cluster's membership has changed.
@@ -78,15 +84,16 @@ class RowSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: bytes
     promised: int
     ballot: int
-    """The ballot of the accepted record, or NONE if the key has only a promise."""
+    """The ballot of the accepted record, or NONE if the key has a Paxos promise but no record."""
     version: int
     tombstone: bool
-    """True if the key was deleted. False for a value, and for a key that has only a promise."""
+    """True if the key was deleted. False if it has a value, or if it has a Paxos promise but no record."""
     expires_at_ms: int
     fences: int = 0
     """The digest of the key's fencing tokens, or 0 if it has none."""
     requests: int = 0
-    """The digest of the key's request log. Replicas can have different logs under the same ballot."""
+    """The digest of the key's log of recent idempotent writes. Replicas can have different logs under the same ballot.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +107,7 @@ class RowPage:
 
 @dataclass(frozen=True, slots=True)
 class HintPage:
-    """One page of stored hints, by hint number and in order of arrival."""
+    """One page of stored hints (writes kept for unreachable replicas), by hint number and in order of arrival."""
 
     hints: dict[int, Hint]
     complete: bool
@@ -115,8 +122,8 @@ class CorruptRow(msgspec.Struct, frozen=True):
     row: int
     """The SQLite rowid to pass to `repair_rows`, or one of two special values.
 
-    0 means that the row is a displaced write or a hint. -1 means that the database pages are unreadable, so only a new
-    database helps.
+    0 means that the row is not a key's record, but a weak write that is kept for later delivery or for proposing again.
+    -1 means that the database pages are unreadable, so only a new database helps.
     """
     key: bytes | None
     """The key of the corrupt row, or None if the key itself is corrupt and cannot be recovered from the index."""
@@ -130,10 +137,10 @@ class ScrubPage:
     """The result of one step of the scrub, the background check of all rows for corruption."""
 
     checked: int
-    """The number of rows that this step checked."""
+    """The number of rows that this step of the background corruption check examined."""
     corrupt: list[CorruptRow]
     last: int | None
-    """The rowid after which the next scrub step continues, or None if all rows have been checked."""
+    """The rowid after which the background corruption check continues, or None if all rows have been checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +224,7 @@ class StorageEngine(Protocol):
         """The node's committed metadata entries, by name."""
 
     async def open(self) -> None:
-        """Lock and check the data directory, and load its incarnation, commit sequence and metadata.
+        """Lock and check the data directory, and load its random id, its commit count and the node's metadata.
 
         Raises DataDirectoryLocked, DataDirectoryUnusable or DataDirectoryCorrupt. The last is also raised for a
         directory on which `mark_corrupt` was called.
@@ -251,8 +258,8 @@ class StorageEngine(Protocol):
     ) -> ScanPage:
         """List the committed records whose keys start with `prefix` and sort after `after`, in byte order.
 
-        Tombstones are included, but keys that have only a promise are not. The page has at most `limit` entries. If
-        `values` is True, it also ends with the entry that reaches `value_bytes_max` bytes of values.
+        Tombstones are included, but keys with a Paxos promise and no record are not. The page has at most `limit`
+        entries. If `values` is True, it also ends with the entry that reaches `value_bytes_max` bytes of values.
 
         A listing never returns or skips a corrupt row. It raises a StorageError that names the key.
         """
@@ -270,7 +277,7 @@ class StorageEngine(Protocol):
 
     @property
     def leaves(self) -> Mapping[int, int]:
-        """The sum of each hash tree leaf at the time the engine was opened, by leaf number. A missing leaf is 0."""
+        """The checksum of each hash tree leaf when the engine was opened, by leaf number. A missing leaf is 0."""
 
     @property
     def leaves_are_corrupt(self) -> bool:
@@ -288,11 +295,12 @@ class StorageEngine(Protocol):
         """
 
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
-        """List the committed rows whose key hash is in the range [start, end), including rows with only a promise.
+        """List the committed rows whose key hash is in the range [start, end), including those with only a Paxos
+        promise.
 
         The page has up to `limit` rows that sort after `after`, a (hash, key) pair. An incomplete page has at least one
-        row. A corrupt row is listed with its readable fields if its key still matches its stored hash. The scrub finds
-        the other corrupt rows.
+        row. A corrupt row is listed with its readable fields if its key still matches its stored hash. Other corrupt
+        rows are left to the background corruption check.
         """
 
     async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
@@ -319,7 +327,7 @@ class StorageEngine(Protocol):
         """
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
-        """Return up to `limit` hints with numbers above `after`, in order.
+        """Return up to `limit` hints (writes kept for unreachable replicas) with numbers above `after`, in order.
 
         The page also ends with the hint that reaches `value_bytes_max` bytes of values.
         """
@@ -327,16 +335,17 @@ class StorageEngine(Protocol):
     async def scrub(self, after: int, limit: int) -> ScrubPage:
         """Check the next `limit` rows for corruption: verify their checksums and that every index finds them.
 
-        Pass 0 as `after` to start, and the previous page's `last` to continue. The final step also checks displaced
-        writes and hints. If corruption obscures the order of rows, a row may be reported twice.
+        Pass 0 as `after` to start, and the previous page's `last` to continue. The final call also checks the weak
+        writes that are kept for later delivery or for proposing again. If corruption obscures the order of rows, a row
+        may be reported twice.
         """
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
         """Delete the given rows if they are still corrupt, and rebuild the indexes.
 
-        The keys of deleted rows then load as unknown. An intact row that was only missing from an index is kept and can
-        be found again. Rowids below 1 are ignored. The caller must keep the affected keys out of the protocol until
-        they are recovered, and must then reload them.
+        Afterwards, the keys of deleted rows look as if they had never been written. The caller must therefore reject
+        requests for those keys until they are recovered from other replicas, and must then reload them. An intact row
+        that was only missing from an index is kept and can be found again. Rowids below 1 are ignored.
 
         The repair reads the whole table and blocks writes, so pass many rows in one call. It must not overlap a write.
         Raises RepairFailed or RetryableWriteError if nothing was changed, and CommitFailed otherwise.

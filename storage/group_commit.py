@@ -27,7 +27,8 @@ GATHER_S_MAX = 0.016
 GATHER_ROWS_MAX = 256
 """A batch with this many rows is committed without waiting for more, because its fsync is already well shared."""
 QUIET_ROWS_MAX = 3
-"""While transactions are this small, few clients are writing, and a transaction starts without waiting for more."""
+"""If recent transactions had at most this many rows, few clients are writing, so the next one starts without waiting.
+"""
 _NO_BATCH = StorageBatch()
 Result = TypeVar("Result")
 
@@ -90,17 +91,21 @@ class GroupCommit:
         return self._schedule_commit()
 
     def drop(self, key: bytes) -> int:
-        """Queue the complete removal of a key, including its promise. Return the batch number."""
+        """Queue the complete removal of a key, including its Paxos promise. Return the number of the commit batch."""
         self._pending.states.pop(key, None)
         self._pending.drop.add(key)
         return self._schedule_commit()
 
     def set_leaf(self, leaf: int, total: int) -> None:
-        """Add a hash tree leaf's sum to the open batch. The rows that changed the leaf must be in the same batch."""
+        """Queue a hash tree leaf's new checksum for the next commit. The rows that changed it must be in the same
+        commit.
+        """
         self._pending.leaves[leaf] = total
 
     def repair_leaf(self, leaf: int, total: int) -> int:
-        """Queue a recomputed hash tree leaf that has no accompanying row change. Return the batch number."""
+        """Queue a recomputed checksum of a hash tree leaf whose rows have not changed. Return the number of the commit
+        batch.
+        """
         self.set_leaf(leaf, total)
         return self._schedule_commit()
 
@@ -111,13 +116,18 @@ class GroupCommit:
         return self._schedule_commit()
 
     def put_hint(self, number: int, hint: Hint) -> int:
-        """Queue a hint for storage, replacing any hint with the same number. Return the batch number."""
+        """Queue a hint (a write kept for an unreachable replica) for storage. Return the number of the commit batch.
+
+        The hint replaces any stored hint with the same number.
+        """
         self._pending.drop_hints.discard(number)
         self._pending.hints[number] = hint
         return self._schedule_commit()
 
     def drop_hint(self, number: int) -> int:
-        """Queue the deletion of a hint, which need not exist. Return the batch number."""
+        """Queue the deletion of a hint (a write kept for an unreachable replica), if it exists. Return the batch
+        number.
+        """
         self._pending.hints.pop(number, None)
         self._pending.drop_hints.add(number)
         return self._schedule_commit()
@@ -140,7 +150,10 @@ class GroupCommit:
         return self._schedule_commit()
 
     def drop_displaced(self, key: bytes, version: int) -> int:
-        """Queue the deletion of a stored displaced write, which need not exist. Return the batch number."""
+        """Queue the deletion of an overwritten weak write that was kept for proposing again. Return the batch number.
+
+        The write need not exist.
+        """
         identity = (key, version)
         self._pending.displaced.pop(identity, None)
         self._pending.drop_displaced.add(identity)
@@ -263,7 +276,9 @@ class GroupCommit:
                 done.set_exception(StorageError("Storage is stopped and accepts no more writes."))
 
     async def _write_with_retries(self) -> None:
-        """Write the current batch, retrying while it is blocked. Raises RetryableWriteError only after stop().
+        """Write the current batch, and retry while the disk is full or the database is locked.
+
+        Raises RetryableWriteError only after stop().
 
         Waiting is safe, because no write in the batch has been acknowledged and a failed attempt leaves nothing on
         disk.
@@ -288,9 +303,10 @@ class GroupCommit:
             self._idle = None
 
     async def _wait_for_more_rows(self) -> None:
-        """Wait until an event loop iteration adds no key states to the batch, or a size or time limit is reached.
+        """Delay the commit while more writes keep arriving, up to a size limit and a time limit.
 
-        Other kinds of rows do not extend the wait, so a batch without key states waits for one iteration.
+        The delay ends with the first event loop iteration that changes no further key. Other kinds of rows, such as
+        metadata, do not extend it, so a batch with only such rows waits for one iteration.
         """
         clock = asyncio.get_running_loop().time
         deadline_s = clock() + GATHER_S_MAX

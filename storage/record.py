@@ -21,15 +21,19 @@ from kvstore.storage.request_log import RequestLog, inherit_requests
 NonNegativeInt64 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 """A non-negative integer that fits into a SQLite INTEGER column."""
 INTENT_TYPE = "\0intent"
-"""The content type that marks a value as a transaction's write intent. Clients cannot set this content type."""
+"""The content type that marks a value as a write intent: the provisional write of an unfinished transaction.
+
+Clients cannot set this content type.
+"""
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The versions of the earlier writes from which an atomic operation computed a value.
+    """The versions of the earlier writes from which an atomic operation, such as an increment, computed a value.
 
-    The result of an atomic operation can have a newer version than a weak write that the operation never saw. These two
-    numbers show that such a weak write has not been applied yet (see cluster/model/changes.py). Older releases drop
-    this field, which only makes the record supersede more weak writes.
+    The result of an atomic operation can have a newer version than a weak write that the operation never saw. Comparing
+    versions alone would discard that weak write. These two numbers show that it still has to be applied (see
+    cluster/model/changes.py). Older releases drop this field, and the only effect is that more weak writes count as
+    overwritten.
     """
 
     value_version: Ballot
@@ -57,22 +61,26 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The tokens belong to the key and not to one write: they only increase, and they remain after the key is deleted.
     """
     lineage: Lineage | None = None
-    """The writes from which this value was computed, or None if the write did not read the previous value."""
+    """The versions of the writes from which an atomic operation computed this value, or None for a plain overwrite."""
     requests: RequestLog | None = None
     """The key's recent idempotent writes and their results, which let a retry be recognised."""
 
     @property
     def value_version(self) -> int:
-        """The version of the write that set this value. A touch (a TTL change) changes only `version`."""
+        """The version of the write that set this value. Unlike `version`, it stays the same when only the TTL is
+        changed.
+        """
         return self.version if self.lineage is None else self.lineage.value_version
 
     @property
     def root_version(self) -> int:
-        """The version of the latest write that replaced the value without reading it."""
+        """The version of the latest write that replaced the value without reading it, such as a put but not an
+        increment.
+        """
         return self.version if self.lineage is None else self.lineage.root_version
 
     def derived_from(self, base: Record | None, *, keeps_value: bool = False) -> Record:
-        """Return a copy whose lineage says that an atomic operation computed it from the record `base`.
+        """Return a copy of this record that notes that an atomic operation computed it from the record `base`.
 
         `keeps_value` is True for a touch, which changes only the TTL.
         """
@@ -98,11 +106,14 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self if merged is self.fences else replace(self, fences=merged)
 
     def without_fences(self) -> Record:
-        """Return a copy without the key's fencing tokens and request log, or `self` if the record has neither."""
+        """Return a copy without the key's fencing tokens and log of idempotent writes, or `self` if it has neither."""
         return self if self.fences is None and self.requests is None else replace(self, fences=None, requests=None)
 
     def with_inherited_requests(self, earlier: Record) -> Record:
-        """Return a copy whose request log also lists the requests of the record `earlier`, or `self` if none is new."""
+        """Return a copy whose log of recent idempotent writes also lists those of the record `earlier`.
+
+        Return `self` if that adds nothing.
+        """
         log = inherit_requests(self.requests, earlier.requests)
         return self if log is self.requests else replace(self, requests=log)
 
@@ -112,7 +123,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def is_intent(record: Record | None) -> bool:
-    """Return True if the record holds a transaction's write intent instead of a client's value."""
+    """Return True if the record holds the provisional write (intent) of a transaction instead of an ordinary value."""
     return record is not None and record.content_type == INTENT_TYPE
 
 
@@ -127,9 +138,10 @@ class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     record: Record | None = None
     """The record that the replica accepted last. Its ballot never exceeds `promised`."""
     watermark: Ballot = NONE
-    """For a key without a record, the GC watermark: every write up to this ballot has been permanently deleted.
+    """For a key without a record, the ballot up to which garbage collection has purged tombstones (the GC watermark).
 
-    The watermark is stored per partition and not per key. It is NONE if the key has a record.
+    Any write to the key up to this ballot counts as deleted. The watermark is stored per partition and not per key. It
+    is NONE if the key has a record.
     """
 
     @property
@@ -139,7 +151,11 @@ class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def version(self) -> int:
-        """The record's version. Without a record this is the GC watermark, so that purged writes cannot reappear."""
+        """The version of the key's record.
+
+        For a key without a record, this is the ballot up to which tombstones have been purged, so that an older write
+        cannot bring a deleted key back.
+        """
         return self.record.version if self.record is not None else self.watermark
 
 
@@ -151,6 +167,7 @@ class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     targets: tuple[int, ...]
     """The node ids of the replicas that have not received the write yet."""
     is_only_copy: bool
-    """True if no replica of the key acknowledged the write. The hint may then be the only copy, so it is never dropped
-    before it is delivered.
+    """True if no replica of the key has acknowledged the write.
+
+    This stored hint may then be the only copy of the write, so it is never dropped before it is delivered.
     """

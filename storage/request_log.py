@@ -20,15 +20,20 @@ class RequestId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     number: int
     """The sequence number of this write among the client's writes."""
     created_ms: int
-    """When the client made the id, in Unix milliseconds by the cluster's clock. It never decreases with `number`."""
+    """When the client created this request id, in Unix milliseconds by the cluster's clock.
+
+    A later write of the same client never has an earlier time.
+    """
     finished_below: int
-    """The client will not retry any of its writes with a lower number."""
+    """The client has finished all of its writes with a sequence number below this one, and will not retry them."""
     checksum: int = 0
-    """A checksum of the operation, so that an id that is reused for another operation gets no result."""
+    """A checksum of the operation. If a request id is reused for a different operation, the stored result is not
+    returned.
+    """
 
 
 class LoggedRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An entry of a key's request log: the id of a write and the result to return if the write is retried."""
+    """The id of a recent write to a key, and the result to return if that write is retried."""
 
     id: RequestId
     result: int | bytes | None
@@ -36,13 +41,16 @@ class LoggedRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RequestLog(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The recent requests of one key, oldest first."""
+    """The recent idempotent writes to one key and their results, oldest first, by which retries are recognised."""
 
     entries: tuple[LoggedRequest, ...] = ()
     forgotten_ms: int = 0
-    """Requests that were created up to this time may have been dropped from the log."""
+    """Writes whose request ids were created up to this time may have been dropped from the key's log of recent writes.
+    """
     is_partial: bool = False
-    """True if the record was proposed without a prepare, so that its proposer did not know the earlier log."""
+    """True if this log of recent writes may be incomplete, because the record was written without reading the previous
+    one.
+    """
 
 
 _UNKNOWN = RequestLog(is_partial=True)
@@ -50,11 +58,12 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def inherit_requests(log: RequestLog | None, earlier: RequestLog | None) -> RequestLog | None:
-    """Return the request log for a record that replaces a record whose log is `earlier`.
+    """Return the log of recent idempotent writes for a new record, given the log `earlier` of the record that it
+    replaces.
 
-    A complete log already accounts for all earlier requests. A partial or missing log inherits them without their
-    results, because it is unknown whether the earlier record was ever chosen. If nothing is inherited, `log` itself is
-    returned.
+    A complete `log` already accounts for all earlier writes. If `log` is partial or missing, the earlier writes are
+    added to it. Their results are left out, because it is unknown whether a majority ever accepted the earlier record.
+    If nothing is added, `log` itself is returned.
     """
     if earlier is None or (log is not None and not log.is_partial):
         return log
@@ -75,5 +84,5 @@ def inherit_requests(log: RequestLog | None, earlier: RequestLog | None) -> Requ
 
 
 def request_log_digest(log: RequestLog | None) -> int:
-    """Return a checksum by which replicas compare their request logs for a key, or 0 if there is no log."""
+    """Return a checksum by which replicas compare a key's log of recent idempotent writes, or 0 if there is no log."""
     return 0 if log is None else crc32(_encode(log)) + 1

@@ -29,13 +29,15 @@ from math import inf
 from kvstore.cluster.admission.latency_estimator import GROUP, LatencyEstimator
 
 WINDOW_S = 0.05
-"""The length of the window over which latencies are averaged. Under load, a window has a few hundred samples."""
+"""The length of the time window over which request latencies are averaged. Under load, it has a few hundred samples."""
 STANDING_QUEUE_WINDOWS = 4
-"""There is a standing queue if the delay is above the target in this many consecutive windows."""
+"""The server counts as overloaded if the queueing delay is above its target in this many consecutive time windows."""
 TARGET_S = 0.2
-"""The delay that the controller aims for. On a small machine, 512 clients with one request each in flight cause 60 to
-110 ms, and should all be admitted. The shortest timeout of common clients is one second, and a request also spends time
-before and after the part that is measured here.
+"""The request latency that admission control aims for.
+
+On a small machine, 512 clients with one request each in flight cause 60 to 110 ms, and should all be admitted. The
+shortest timeout of common clients is one second, and a request also spends time before and after the part that is
+measured here.
 """
 BURST = 640
 """The number of requests that may be in flight while there is no sign of overload. It allows for a large group of
@@ -44,37 +46,45 @@ clients that start at the same time.
 LONG_WAIT_S = 2.5
 """Half of the default request timeout. A request that waits longer than this is likely to time out."""
 COUNT_MIN = 256
-"""The limit does not go below this many requests unless they would cause a delay of LONG_WAIT_S. They are normally a
-tenth of a second of work, and a much slower machine should not reject the few clients that it has.
+"""Under overload, the limit on requests in flight normally does not fall below this number.
+
+This many requests are usually a tenth of a second of work, and a much slower machine should not reject the few clients
+that it has. The limit falls further only if this many requests would cause a delay of LONG_WAIT_S.
 """
 BYTES_MIN = 64 << 20
-"""The byte limit does not go below this size unless it would cause a delay of LONG_WAIT_S. Large values are slow by
-themselves, and a few dozen clients that each write a megabyte at a time are not overload.
+"""Under overload, the limit on the total size of the request bodies in flight normally does not fall below this.
+
+Large values are slow by themselves, and a few dozen clients that each write a megabyte at a time are not overload. The
+limit falls further only if this many bytes would cause a delay of LONG_WAIT_S.
 """
 SHORT_QUEUE = 16
-"""Fewer requests in flight than this do not form a queue. If one of them times out, the cause is something else, such
-as a paused peer.
+"""With fewer requests in flight than this, a timeout is not blamed on overload. It has another cause, such as a paused
+peer.
 """
 SHORT_QUEUE_BYTES = 16 << 20
-"""The lowest possible byte limit. It still admits the largest allowed value."""
+"""The lowest possible limit on the total size of the request bodies in flight. It still admits the largest value."""
 SAFE_SHARE = 0.6
-"""The expected latency may be at most this fraction of a request's timeout. The estimate is an average, so about half
-of the requests take longer.
+"""A request counts as likely to finish in time if its estimated latency is at most this fraction of its timeout.
+
+The margin is needed because the estimate is an average, so about half of the requests take longer.
 """
 NO_WAIT_S = 0.0015
-"""A request that was faster than this did not wait for anything, so it says nothing about the queue. The value allows
-for event loop clocks that do not advance within one iteration.
+"""A request that was faster than this did not wait in a queue, so its latency is left out of the overload estimate.
+
+The value allows for event loop clocks that do not advance within one iteration.
 """
 STALE_S = 2.0
 """Latency samples that are older than this are ignored."""
 STALE_WAIT_FACTOR = 1.5
-"""A latency sample is kept at least until its age is this multiple of its own delay. Before that, no later request may
-have had time to finish.
+"""A latency sample does not expire before its age is this multiple of the latency that it measured.
+
+Any earlier, newer requests may not have had time to finish and to provide a new sample.
 """
 GROWTH = 1.1
-"""The factor by which the limits are raised at each adjustment, once the standing queue is gone."""
+"""The factor by which the limits on requests and bytes in flight are raised at each adjustment once overload is over.
+"""
 ADJUST_INTERVAL_S_MIN = 0.1
-"""The minimum time between two increases of the limits."""
+"""The minimum time between two increases of the limits on requests and bytes in flight."""
 
 
 class AdmissionController:
@@ -104,7 +114,9 @@ class AdmissionController:
         self.rejected = 0
         """The number of rejected requests. The code that rejects a request increments this counter."""
         self.is_overloaded = False
-        """True if there is a standing queue, or if there was one recently and the limits are still in force."""
+        """True while the limits on requests in flight are lowered, because the queueing delay is or recently was too
+        high.
+        """
         self.limit = float(BURST)
         """The current maximum number of requests in flight."""
         self.bytes_limit = inf
@@ -115,11 +127,11 @@ class AdmissionController:
         self._total_s = 0.0
         self._late = 0
         self._late_total_s = 0.0
-        """The total latency of the requests that timed out in the current window."""
+        """The total latency of the requests that timed out in the current measurement window."""
         self._in_time_s = 0.0
-        """The mean latency in the latest window in which requests succeeded."""
+        """The mean request latency in the latest measurement window in which requests succeeded."""
         self._seen_in_time_s = -inf
-        """The end time of the latest window in which requests succeeded."""
+        """The end time of the latest measurement window in which requests succeeded."""
         self._sampled_s = -inf
         self._next_adjustment_s = -inf
         self._needed_s = -inf
@@ -128,7 +140,9 @@ class AdmissionController:
         self._estimator = LatencyEstimator()
 
     def advance(self, now_s: float) -> None:
-        """Update the limits and estimates if the current window has ended. Call this before reading any of them."""
+        """Update the admission limits and latency estimates if the measurement window has ended. Call this before
+        reading them.
+        """
         if now_s >= self._window_ends_s:
             self._close_window(now_s)
 
@@ -177,13 +191,15 @@ class AdmissionController:
     def can_finish_within(self, timeout_s: float) -> bool:
         """Return True if a request that starts now is likely to finish within `timeout_s`.
 
-        The result is always True with only a few requests in flight. Slow requests then hung on something other than a
-        queue, and that cause may already be gone.
+        The result is always True if only a few requests are in flight. So few requests cannot overload the server, so
+        any recent slowness had another cause, which may already be gone.
         """
         return self.in_flight < SHORT_QUEUE or self._estimator.high_estimate_s(self.in_flight) <= SAFE_SHARE * timeout_s
 
     def _close_window(self, now_s: float) -> None:
-        """End the current window, and update the latency estimate and the limits from its samples."""
+        """End the current measurement window, and update the latency estimate and the admission limits from its
+        samples.
+        """
         count = self._count
         total_s = self._total_s
         quick = self._quick
@@ -230,12 +246,12 @@ class AdmissionController:
         self._adjust(now_s)
 
     def _take_timeouts(self, now_s: float) -> tuple[int, float]:
-        """Return and reset the number of timeouts in this window, and the total latency to count for them.
+        """Return and reset the number of requests that timed out in this measurement window, and their total latency.
 
-        Without the timeouts, the successful requests would always suggest that there is enough time. But a timed-out
-        request may have hung on a dead peer. So while other requests succeed, a timeout counts for no more than their
-        latency or the target, and cannot signal a standing queue by itself. If no request has succeeded for a while,
-        timeouts count in full.
+        Timeouts must count, because the successful requests alone would make the server look fast enough. But a request
+        may also time out on a dead peer, which is not overload. So while other requests succeed, the latency of a
+        timeout is capped at their latency or at the target delay, whichever is higher. If no request has succeeded for
+        a while, there is no cap.
         """
         late = self._late
         total_s = self._late_total_s
@@ -272,9 +288,9 @@ class AdmissionController:
             self.limit = max(BURST, self.in_flight * self._target_s / self.expected_s())
 
     def _lower_limits(self, standing_s: float) -> None:
-        """Lower the limits in proportion to how far the delay of the standing queue exceeds the target.
+        """Lower the limits on requests and bytes in flight, in proportion to how far the delay exceeds its target.
 
-        The number of requests in flight may still be above the previous limit, so the smaller of the two is scaled.
+        The new limit is scaled from the previous limit or from the amount now in flight, whichever is smaller.
         """
         share = self._target_s / standing_s
         count_min, bytes_min = self._minimum_limits(standing_s)
@@ -283,7 +299,7 @@ class AdmissionController:
         self.bytes_limit = max(bytes_min, min(self._bytes_in_flight(), self.bytes_limit) * share)
 
     def _minimum_limits(self, wait_s: float) -> tuple[float, float]:
-        """Return the lowest allowed request limit and byte limit, given that the current delay is `wait_s`."""
+        """Return the lowest allowed limits on requests and on bytes in flight, when requests take `wait_s`."""
         share = LONG_WAIT_S / wait_s
         return (
             min(COUNT_MIN, max(SHORT_QUEUE, self.in_flight * share)),

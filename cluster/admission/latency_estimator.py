@@ -5,8 +5,8 @@ the time that the server needs for one request at its best throughput. With fewe
 falls only in proportion to their number, because part of the delay has other causes, such as peers, rejected requests
 and other processes.
 
-The last two windows give two estimates. The low estimate is the delay that is certainly present, and the high estimate
-is the delay that a timeout must allow for.
+The last two measurement windows give two estimates. The low estimate is the delay that is certainly present, and the
+high estimate is the delay that a timeout must allow for.
 """
 
 from __future__ import annotations
@@ -14,18 +14,21 @@ from __future__ import annotations
 GROUP = 64
 """Under load, about this many requests share one commit and one message, so they do not wait for each other."""
 IDLE_DECAY = 0.85
-"""The factor that is applied to the estimate after a window without samples. The estimate must decay, because it may be
-the reason why no request was admitted.
+"""The factor by which the latency estimate shrinks after a measurement window in which no request finished.
+
+The estimate must decay, because a high estimate may itself be the reason why no request was admitted.
 """
 IDLE_DECAY_S = 0.2
-"""An estimate above this latency decays proportionally more slowly, because slow requests leave most windows without
-samples.
+"""A latency estimate above this value decays more slowly while no request finishes.
+
+Slow requests finish rarely, so it is normal for them to leave most measurement windows without a sample.
 """
 SMOOTHING = 0.3
-"""The weight of the latest window in the moving average of the throughput."""
+"""The weight of the latest measurement in the moving average of the request throughput."""
 BEST_RATE_DECAY = 0.99
-"""The factor that is applied to the best throughput after each window, so that the estimator notices within a few
-seconds when the machine has become slower.
+"""The factor by which the highest observed throughput is reduced after each measurement.
+
+The latency estimator thus notices within a few seconds when the machine has become slower.
 """
 
 
@@ -46,7 +49,9 @@ class LatencyEstimator:
         self._reference = GROUP
 
     def record_window(self, took_s: float, in_flight: int, rate: float) -> None:
-        """Record a window's latency, the current number of requests in flight, and the requests finished per second."""
+        """Record one measurement: the mean latency, the number of requests in flight, and the requests finished per
+        second.
+        """
         self._previous_s = self._newest_s or took_s
         self._newest_s = took_s
         self._reference = max(in_flight, GROUP)
@@ -54,7 +59,7 @@ class LatencyEstimator:
         self._best_rate = max(self._best_rate * BEST_RATE_DECAY, self._rate)
 
     def record_empty_window(self) -> None:
-        """Let the estimate decay after a window that had no latency samples."""
+        """Reduce the latency estimate after a measurement window that had no latency samples."""
         factor = IDLE_DECAY ** min(1.0, IDLE_DECAY_S / max(self._newest_s, IDLE_DECAY_S))
         self._previous_s *= factor
         self._newest_s *= factor

@@ -1,4 +1,4 @@
-"""The dialling side of the peer handshake, shared by connections to members and by topology discovery."""
+"""The connecting side of the handshake between two nodes, used both to reach members and to fetch a topology."""
 
 from __future__ import annotations
 
@@ -38,24 +38,33 @@ class DiallingConnection(FramedConnection):
         super().__init__()
         self._secret = secret
         self.claimed_identity: NodeIdentity | None = None
-        """The identity in the listener's Welcome, whether or not the listener has proved it."""
+        """The identity that the listening node claimed in its handshake reply. It may not be authenticated yet."""
         self.identity: NodeIdentity | None = None
-        """The listener's identity, once the listener has proved that it knows the cluster secret."""
+        """The identity of the listening node, once that node has proved that it knows the cluster secret."""
 
     def make_hello(self) -> Hello:
         """Return the first message of the handshake, with a fresh nonce."""
         raise NotImplementedError
 
     def on_authenticated(self, welcome: Welcome) -> None:
-        """Continue after the listener has proved the cluster secret, usually by calling send_proof()."""
+        """Continue the handshake after the other node has proved that it knows the cluster secret, usually with
+        send_proof().
+        """
         raise NotImplementedError
 
     def on_rejected(self, rejection: HandshakeRejected) -> None:
-        """Handle the listener's rejection. The topology in it may be trusted only if `self.identity` is set."""
+        """Handle the other node's rejection of the handshake.
+
+        A topology in the rejection may be trusted only if that node is authenticated, which means that `self.identity`
+        is set.
+        """
         raise NotImplementedError
 
     def on_ready(self, identity: NodeIdentity) -> None:
-        """Handle HandshakeReady from an authenticated listener. Only connections that send requests expect it."""
+        """Handle HandshakeReady, the other node's confirmation that the handshake has succeeded.
+
+        Only connections that send requests expect this message.
+        """
         raise PeerProtocolError(OUT_OF_ORDER)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -80,7 +89,9 @@ class DiallingConnection(FramedConnection):
             raise PeerProtocolError(OUT_OF_ORDER)
 
     def send_proof(self, welcome: Welcome, epoch: int, own_address: tuple[str, int] | None) -> None:
-        """Prove the cluster secret to the listener, and accept frames of full size from now on."""
+        """Prove to the other node that this node knows the cluster secret, and lift the handshake's limit on frame
+        size.
+        """
         self.frame_bytes_max = FRAME_BYTES_MAX
         proof = compute_proof(self._secret, DIALLER_ROLE, self._hello, welcome.identity, welcome.nonce)
         self.send_frame(encode_handshake(Proof(proof, epoch, own_address)))

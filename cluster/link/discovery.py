@@ -1,8 +1,8 @@
 """Fetches a cluster's topology from a member's peer port, for a node that is not a member or is behind.
 
-Discovery is the ordinary handshake, with ANY_NODE as the name that is dialled. The listener always ends it with
-HandshakeRejected, which carries the topology if the caller has proved the cluster secret. A caller that includes its
-own peer address also asks to be admitted to the cluster.
+Fetching uses the ordinary handshake between nodes, with ANY_NODE in place of the name of the node to reach. The member
+always ends that handshake with HandshakeRejected. The rejection carries the topology if the caller has proved that it
+knows the cluster secret. A caller that includes its own peer address also asks to join the cluster.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class DiscoveryFailure:
 
     message: str
     is_other_cluster: bool = False
-    """True if the node at that address knows the cluster secret, but is a member of a different cluster."""
+    """True if the contacted node knows the cluster secret, but is a member of a different cluster."""
 
     def __str__(self) -> str:
         return self.message
@@ -77,7 +77,7 @@ async def _discover(
 
 
 class _DiscoveryConnection(DiallingConnection):
-    """A connection that runs the handshake only to fetch the listener's topology."""
+    """A connection to another node that runs the handshake only to fetch that node's cluster topology."""
 
     def __init__(self, own_identity: NodeIdentity, secret: bytes, join_address: tuple[str, int] | None) -> None:
         super().__init__(secret)

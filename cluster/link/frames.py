@@ -1,9 +1,9 @@
 """The wire format between two nodes. A frame is a four-byte big-endian length followed by a msgpack payload.
 
 All messages that are queued in one event loop iteration are sent as one frame, with one encode and one write. A request
-frame carries the epoch under which it was sent, and the send time on the sender's monotonic clock. From the send time
-the receiver works out how long the frame waited in a socket buffer: a process that was paused wakes up to a queue of
-old requests.
+frame carries the sender's topology epoch, and the send time on the sender's monotonic clock. From the send time, the
+receiver works out how long the frame waited in a socket buffer. This matters because a process that was paused wakes up
+to a queue of old requests.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ MESSAGE_OVERHEAD_BYTES = 100
 UNSENT_BYTES_MAX = 64 * 1024 * 1024
 """The most unsent bytes that a peer connection may buffer before the peer is treated as unreachable.
 
-With asyncio's default of 64 KiB, every large value would make the peer unreachable for a moment, and writes would go to
-a second proposer.
+With asyncio's default of 64 KiB, every large value would make the peer look unreachable for a moment. Writes would then
+go to another node, which would compete with that peer for the same keys.
 """
 
 Message = TypeVar("Message")
@@ -74,9 +74,10 @@ class RequestFrame(msgspec.Struct, frozen=True, array_like=True):
     sent_ms: int
     items: list[tuple[int, PeerRequest]]
     topology: bytes = b""
-    """The sender's encoded topology, so that the receiver never gets a request under an epoch that it does not know.
+    """The sender's encoded cluster topology, which lets a receiver that is behind catch up before it handles requests.
 
-    It is set in a connection's first frame of each epoch, except for the cluster's first epoch.
+    Each connection sends a topology only once, in the first frame that uses it. A cluster's initial topology is never
+    sent.
     """
 
 
@@ -86,9 +87,11 @@ class ReplyFrame(msgspec.Struct, frozen=True, array_like=True):
     epoch: int
     items: list[tuple[int, PeerReply]]
     boot: int = 0
-    """The boot id, which identifies the current run of the sender's process (see membership/peer_history.py)."""
+    """The sender's boot id, a random number that changes whenever its process restarts (see
+    membership/peer_history.py).
+    """
     commit_sequence: int = 0
-    """The sender's commit sequence number when it sent the frame. It covers every write that the replies acknowledge.
+    """The sender's count of disk commits when it sent the frame. It includes every write that the replies acknowledge.
     """
     sent_s: float = 0.0
     """The send time on the sender's monotonic clock. The tracer uses it to ask the sender why a reply was slow."""
@@ -209,7 +212,7 @@ class FramedConnection(asyncio.Protocol):
             self.transport.write(add_length_prefix(payload))
 
     def check_certificate(self, name: str) -> None:
-        """Check that the other side's TLS certificate, if there is TLS, belongs to the node of this name.
+        """If the connection uses TLS, check that the other side's certificate belongs to the node with this name.
 
         If it does not, send the reason to the other side, close the connection and raise PeerProtocolError.
         """

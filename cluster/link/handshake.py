@@ -9,9 +9,9 @@ Each proof is an HMAC over both nonces, both identities and the sender's role, s
 nor reflected back to its sender. Later traffic is encrypted and signed only if the connection uses TLS (tls.py). With
 TLS, each node's certificate must also contain its node name.
 
-A copy of a node's data directory has the same node name, cluster id and secret as the original. Before the listener
-sends HandshakeReady, it therefore checks which process answers at the dialler's address in the topology. Only that
-process counts as the member (see check_caller_identity).
+A copy of a node's data directory has the same node name, cluster id and secret as the original, so a node on a copy
+could pass for the member. Before the listener sends HandshakeReady, it therefore connects to the member's address in
+the topology. It accepts the dialler only if the same process answers there (see check_caller_identity).
 """
 
 from __future__ import annotations
@@ -47,7 +47,9 @@ HANDSHAKE_TIMEOUT_S = 5.0
 HTTP_METHODS = (b"GET ", b"HEAD ", b"PUT ", b"POST ", b"DELETE ", b"PATCH ", b"OPTIONS ")
 """The prefixes that reveal an HTTP request on the peer port. As a frame length, each is far above the limit."""
 _BOM_ENCODINGS = ("utf-8-sig", "utf-16", "utf-32")
-"""The text encodings that are recognized by a byte order mark. Without one, random bytes may look like UTF-16."""
+"""The encodings of a secret file that are recognized by a byte order mark. Without one, random bytes may look like
+UTF-16.
+"""
 
 
 class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
@@ -58,7 +60,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
     """The cluster id. A node that has never been a member sends the name of the cluster that it wants to join."""
     name: str
     incarnation: str
-    """The random id of the node's data directory, a dot, and the random id of this run of the process.
+    """The random id of the node's data directory, a dot, and a random id that changes whenever the process restarts.
 
     Both ids share one field because older releases have no second field. Those releases send only the first id.
     """
@@ -67,7 +69,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
     """The HOST:PORT of the node's HTTP API."""
 
     def is_same_process(self, other: NodeIdentity | str | None) -> bool:
-        """Return True if `other` identifies the same process. Protocol and zone may change, and are ignored."""
+        """Return True if `other` identifies the same node process. Its protocol version and zone are not compared."""
         return isinstance(other, NodeIdentity) and (other.name, other.incarnation) == (self.name, self.incarnation)
 
     @property
@@ -81,7 +83,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     identity: NodeIdentity
     dialled: str
-    """The name of the node that the dialler expects at this address, or ANY_NODE."""
+    """The name of the node that the connecting side expects at this address, or ANY_NODE if any node will do."""
     nonce: bytes
 
 
@@ -99,7 +101,9 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
     proof: bytes
     epoch: int = 0
     peer: tuple[str, int] | None = None
-    """The dialler's own peer address. A listener with an older epoch can fetch the newer topology from there."""
+    """The connecting node's own peer address. If the listening node's topology is older, it fetches the new one from
+    there.
+    """
 
 
 class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -109,10 +113,10 @@ class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
 OTHER_CLUSTER_CODE = "other-cluster"
 """The code of a HandshakeRejected whose sender is not a member of the cluster that the caller is looking for."""
 _OTHER_CLUSTER_LEGACY_TEXT = "it belongs to another cluster"
-"""The words that stand for OTHER_CLUSTER_CODE in older releases, which neither send nor read a code.
+"""The text by which older releases, which have no error codes, recognize a handshake rejected for the wrong cluster.
 
-Older nodes start their rejection with these words and search for them in ours, so the words must stay byte for byte.
-Only HandshakeRejected may use this constant.
+Older nodes start their own rejections with this text and search for it in the ones that they receive, so it must stay
+byte for byte. Only HandshakeRejected may use this constant.
 """
 
 
@@ -120,11 +124,11 @@ class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Ends a handshake without accepting the other node."""
 
     reason: str
-    """An explanation for people. Programs use `code`."""
+    """A human-readable reason why the handshake was rejected. Programs must use `code` instead."""
     topology: bytes = b""
     """The sender's encoded topology. It is sent only to a node that has proved the cluster secret."""
     code: str = ""
-    """OTHER_CLUSTER_CODE, or empty. Older releases ignore this field."""
+    """The machine-readable reason for the rejection: OTHER_CLUSTER_CODE, or empty. Older releases ignore this field."""
 
     @classmethod
     def other_cluster(cls, cluster_name: str) -> HandshakeRejected:
@@ -134,7 +138,10 @@ class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
     @property
     def is_other_cluster(self) -> bool:
-        """Return True if the sender, of any release, rejected the caller because their clusters differ."""
+        """Return True if the handshake was rejected because the two nodes belong to different clusters.
+
+        This also works for rejections from older releases.
+        """
         return self.code == OTHER_CLUSTER_CODE if self.code else self.reason.startswith(_OTHER_CLUSTER_LEGACY_TEXT)
 
 
@@ -144,7 +151,10 @@ decode_handshake = msgspec.msgpack.Decoder(Hello | Welcome | Proof | HandshakeRe
 
 
 def compute_proof(secret: bytes, role: str, hello: Hello, listener: NodeIdentity, listener_nonce: bytes) -> bytes:
-    """Return the HMAC over the handshake with which a node in DIALLER_ROLE or LISTENER_ROLE proves the secret."""
+    """Return the HMAC over the handshake with which a node proves that it knows the cluster secret.
+
+    The role is DIALLER_ROLE for the connecting node and LISTENER_ROLE for the listening node.
+    """
     transcript = msgspec.msgpack.encode([role, hello, listener, listener_nonce])
     is_older_release = "." not in hello.identity.incarnation or "." not in listener.incarnation
     return hmac.new(secret if is_older_release else _normalize_secret(secret), transcript, sha256).digest()

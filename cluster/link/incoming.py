@@ -59,7 +59,7 @@ UNAUTHENTICATED_MAX = 128
 Beyond this limit the oldest one is closed. It is unlikely to be a real peer's, whose handshake takes milliseconds.
 """
 HALF_OPEN_S_MAX = 30.0
-"""An incoming connection counts as half open after this much silence. A live peer sends several heartbeats a second."""
+"""An incoming peer connection counts as dead after this much silence. A live peer sends several heartbeats a second."""
 LOG_LINES_MAX = 1_000
 """The largest burst of log lines about closed peer connections that is written in full."""
 LOG_LINES_PER_S = 2
@@ -78,7 +78,11 @@ class PeerListener:
     """Listens on the peer port and accepts connections from other nodes."""
 
     def __init__(self, local: LocalNode, on_authenticated: Callable[[NodeIdentity, Proof, OnDecision], None]) -> None:
-        """Create a listener. `on_authenticated` accepts or rejects, now or later, each peer that knows the secret."""
+        """Create the listener for the peer port.
+
+        `on_authenticated` is called for each peer that has proved the cluster secret. It accepts or rejects the peer,
+        either at once or later.
+        """
         self._local = local
         self._on_authenticated = on_authenticated
         self._connections: set[_IncomingConnection] = set()
@@ -111,7 +115,7 @@ class PeerListener:
             connection.close()
 
     def close_superseded(self, identity: NodeIdentity) -> None:
-        """Close the connections from other processes that have the same node name as the process `identity`."""
+        """Close the incoming connections that use the node name of `identity` but come from a different process."""
         for connection in list(self._connections):
             if connection.is_superseded_by(identity):
                 connection.fail("Superseded: another process now runs as this peer")
@@ -151,7 +155,8 @@ class _IncomingConnection(FramedConnection):
         self._is_ready = False
         self._heard_s = 0.0
         self._fastest_ms: tuple[int, int] | None = None
-        """The smallest difference between a frame's arrival time and its send time, and when that frame arrived."""
+        """The smallest difference seen between a frame's send time and its arrival time, paired with that arrival time.
+        """
         self._outbox: Outbox[PeerReply] = Outbox(self._send)
         self._deadline: asyncio.TimerHandle | None = None
 
@@ -229,7 +234,10 @@ class _IncomingConnection(FramedConnection):
         self.send_frame(encode_handshake(Welcome(own, self._nonce, proof)))
 
     def _handle_proof(self, proof: Proof, hello: Hello, own: NodeIdentity) -> None:
-        """Verify the caller's proof of the cluster secret, then answer its discovery or have it checked as a member."""
+        """Verify that the caller knows the cluster secret.
+
+        Then send the topology if that is all the caller wants. Otherwise, start checking that the caller is a member.
+        """
         if not is_valid_proof(proof.proof, self._local.secret, DIALLER_ROLE, hello, own, self._nonce):
             raise PeerProtocolError(WRONG_SECRET)
         self._own_identity = None  # Any further message before the listener's decision is out of order.

@@ -25,7 +25,8 @@ from kvstore.cluster.runtime.tasks import call_safely
 OnRequest = Callable[[PeerRequest, int, Respond, int], None]
 """Handles a request from a peer.
 
-The arguments are the request, its age in milliseconds, the callback for the reply, and the token for that callback.
+The arguments are the request, its age in milliseconds, the callback that sends the reply, and a request number to pass
+to that callback.
 """
 
 
@@ -49,14 +50,18 @@ class LocalNode:
     on_request: OnRequest
     """Handles requests from peers, and the requests that this node sends to itself."""
     rejection_reason: Callable[[str], str | None]
-    """Takes a peer's name, and returns why its requests must be answered with Unhealthy, or None to serve them.
+    """Takes a peer's name, and returns the reason to reject its requests, such as a wrong clock, or None to serve them.
 
     Requests that are safe even if the peer's clock is wrong are served in either case.
     """
     commit_position: Callable[[], tuple[int, int]]
-    """Returns this node's boot id and commit sequence number, which are sent in every reply frame."""
+    """Returns this node's boot id (random for each process start) and its count of disk commits, for every reply frame.
+    """
     on_replies: Callable[[int, int, int], None]
-    """Receives a peer's node id, boot id and commit sequence number before the replies in its frame are delivered."""
+    """Is called for each frame of replies from a peer, before the replies are delivered.
+
+    The arguments are the peer's node id, its boot id (random for each process start) and its count of disk commits.
+    """
     on_peer_restart: Callable[[int], None] = lambda node_id: None
     """Receives the node id of a peer that has restarted, before any message is exchanged with its new process."""
     on_topology: Callable[[Topology], None] = lambda topology: None
@@ -75,10 +80,10 @@ class LocalNode:
             call_safely(self.on_topology, decode_topology(topology))
 
     def dispatch(self, requests: RequestFrame, peer: str, age_ms: int, respond: Respond) -> None:
-        """Pass each request of a frame to the node.
+        """Pass each request in a frame from a peer to this node's request handler.
 
-        A request under a topology that this node does not serve gets WrongEpoch. The first such reply carries this
-        node's topology, so that the sender can catch up.
+        If the sender used a cluster topology that this node does not accept, the request is answered with WrongEpoch.
+        The first such reply carries this node's topology, so that the sender can catch up.
         """
         self.receive_topology(requests.topology)
         reason = self.rejection_reason(peer)

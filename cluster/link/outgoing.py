@@ -46,20 +46,21 @@ RETRY_S_MAX = 1.0
 REJECTED_RETRY_S_MAX = 10.0
 """The longest delay before reconnecting to a peer that has rejected this node.
 
-A node that runs on a copied data directory may be left dialling for weeks. A real member is not held up by the long
-delay, because it dials again at once when the peer connects to it.
+A node that was started on a copy of another node's data directory may be rejected for weeks, so the delay is long. A
+real member is not held up, because it reconnects at once when the peer connects to it.
 """
 FOUNDER_RETRY_S_MAX = 0.1
-"""The longest delay before reconnecting to node 0 of a cluster whose membership has changed.
+"""The longest delay before reconnecting to the cluster's first node (node id 0) once the membership has changed.
 
-Node 0 may have started the cluster alone. With an empty data directory and its old settings it would start a second
-cluster, unless a member dials it within a few times this delay.
+That node may have founded the cluster alone. If it restarts with an empty data directory and its old settings, it
+founds a second cluster unless a member contacts it soon. It waits for only a few times this delay.
 """
 IDENTIFY_TIMEOUT_S = HANDSHAKE_TIMEOUT_S / 2
 """The timeout for finding out which process listens at a peer's address. The check runs inside another handshake."""
 
 OnReply = Callable[[int, PeerResult], None]
-"""Receives a peer's node id and its reply to a request, or NoReply. Transport documents the guarantees."""
+"""A callback that receives a peer's node id and its reply to a request, or NoReply. See Transport for the guarantees.
+"""
 NOT_SENT = NoReply(sent=False)
 REPLY_LOST = NoReply(sent=True)
 _REPLACED = "Connection replaced by a new one"
@@ -115,7 +116,7 @@ class PeerDialler:
             asyncio.get_running_loop().call_soon(on_reply, self.peer.node_id, NOT_SENT)
 
     def flush(self) -> None:
-        """Send the queued requests now, so that they go out under the epoch in which they were queued."""
+        """Send the queued requests now, so that they carry the topology epoch under which they were queued."""
         if self._connection is not None:
             self._connection.outbox.flush()
 

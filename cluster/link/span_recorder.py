@@ -19,15 +19,21 @@ from kvstore.cluster.protocol import messages
 from kvstore.cluster.protocol.lock_messages import LockAcquire, LockStep
 
 LONG_WAIT_S = 0.02
-"""Waits at least this long have their own buffer, so that a flood of short waits does not push them out."""
+"""For request tracing, waits at least this long are kept in their own buffer, where short waits cannot push them out.
+"""
 SHORT_WAITS_MAX = 512
-"""The number of recent short waits that the recorder keeps."""
+"""The number of recent short waits for a peer or the disk that are kept for request tracing."""
 LONG_WAITS_MAX = 4_096
-"""The number of recent long waits that the recorder keeps."""
+"""The number of recent long waits for a peer or the disk that are kept for request tracing."""
 FRAMES_MAX = 16_384
-"""The number of recent request frames that the recorder keeps: some seconds at full load, in a few megabytes."""
+"""The number of received frames whose arrival times are kept for tracing: some seconds at full load, in a few
+megabytes.
+"""
 KEYS_BYTES_MAX = 4_096
-"""The most bytes of keys stored with one wait. A wait with more is recorded as involving every key."""
+"""The most bytes of keys that tracing stores with one wait for a peer or the disk.
+
+A wait with more is recorded as involving every key.
+"""
 COMMIT = "commit to disk"
 LOAD = "read from disk"
 STALL = "paused or busy"
@@ -35,9 +41,9 @@ FORWARD = "forward"
 THIS_NODE = -1
 """The node id recorded for a local wait, such as a disk write, as opposed to a wait for a peer."""
 ANY_KEY = b"\xfe"
-"""Stands for all keys in a recorded wait. This byte never occurs in UTF-8, so it cannot be a real key."""
+"""A wildcard that stands for all keys in a tracing record. This byte never occurs in UTF-8, so it is not a real key."""
 _KEY_SEPARATOR = b"\xff"
-"""Separates the keys of a recorded wait. This byte never occurs in UTF-8."""
+"""Separates the keys in a tracing record. This byte never occurs in UTF-8."""
 
 TracedKeys = frozenset[bytes] | None
 """The keys that a traced request involves, including internal keys, or None if they are unknown."""
@@ -79,11 +85,11 @@ class RecordedWait(msgspec.Struct, eq=False, gc=False):
     """The time at which the peer sent its reply, on the peer's clock. None if no reply has arrived."""
 
     def involves(self, keys: TracedKeys) -> bool:
-        """Return True if this wait involves any of the keys, or if the keys are unknown."""
+        """Return True if this wait for a peer or the disk was for any of the keys, or if the keys are unknown."""
         return keys is None or bool(self.matching_keys(keys))
 
     def matching_keys(self, keys: frozenset[bytes]) -> frozenset[bytes]:
-        """Return the subset of `keys` that this wait involves."""
+        """Return the subset of `keys` for which the node was waiting during this recorded period."""
         return keys if self.keys == ANY_KEY else keys.intersection(self.keys.split(_KEY_SEPARATOR))
 
     def overlap_s(self, from_s: float, to_s: float) -> float:
@@ -91,7 +97,7 @@ class RecordedWait(msgspec.Struct, eq=False, gc=False):
         return max(0.0, min(self.end_s, to_s) - max(self.start_s, from_s))
 
     def only_key(self, keys: TracedKeys) -> bytes | None:
-        """Return the key among `keys` that this wait involves, or None unless there is exactly one."""
+        """Return the one key among `keys` for which the node was waiting, or None if there were none or several."""
         matching = self.matching_keys(
             frozenset(self.keys.split(_KEY_SEPARATOR)) - {b"", ANY_KEY} if keys is None else keys
         )
@@ -99,7 +105,7 @@ class RecordedWait(msgspec.Struct, eq=False, gc=False):
 
 
 class WaitRecorder:
-    """Keeps a node's unfinished waits and a bounded history of its finished waits, for request tracing."""
+    """Records when a node waits for a peer or for the disk, and keeps a bounded history of that for request tracing."""
 
     def __init__(self) -> None:
         self._open: set[RecordedWait] = set()
@@ -109,7 +115,7 @@ class WaitRecorder:
         """The request frames received recently, as (peer name, number of the first request, time of reading)."""
 
     def begin(self, label: str, keys: bytes, now_s: float) -> RecordedWait:
-        """Record the start of a local wait. The caller must pass the result to end()."""
+        """Record that this node starts to wait for local work, such as a disk write. Pass the result to end()."""
         self._open.add(wait := RecordedWait(label, keys, now_s))
         return wait
 
@@ -123,7 +129,7 @@ class WaitRecorder:
         return wait
 
     def end(self, wait: RecordedWait, now_s: float, replied_s: float | None = None) -> None:
-        """Record the end of a wait and move the wait into the history."""
+        """Record that a wait for a peer or the disk has ended, and move it into the history that tracing reads."""
         wait.end_s = now_s
         wait.replied_s = replied_s
         self._open.discard(wait)

@@ -91,7 +91,7 @@ async def _connect_to(protocol: asyncio.Protocol, host: str, port: int, tls: Tls
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
-    """Encrypts and decrypts one connection, as the socket's protocol and the upper protocol's transport."""
+    """Encrypts and decrypts one TLS connection, between the socket and the application's asyncio protocol."""
 
     _socket: asyncio.Transport
     host: str
@@ -170,15 +170,15 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._tls.opened(self, session)
 
     def pause_writing(self) -> None:
-        """Tell the upper protocol that the socket's send buffer is full."""
+        """Tell the application protocol above TLS that the socket's send buffer is full."""
         self._upper.pause_writing()
 
     def resume_writing(self) -> None:
-        """Tell the upper protocol that the socket's send buffer has drained."""
+        """Tell the application protocol above TLS that the socket's send buffer has drained."""
         self._upper.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Release the TLS session and tell the upper protocol that the socket has closed."""
+        """Release the TLS session and tell the application protocol that the socket has closed."""
         if self._session is not None and not self._is_open and self._failure is None:
             self._failed(HANDSHAKE_ABORTED)
         self._tls.closed(self)
@@ -227,7 +227,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._socket.write(b"".join(records))
 
     def close(self) -> None:
-        """Send pending data and a TLS close_notify, then close the socket without waiting for the other side's."""
+        """Send pending data and a TLS close_notify, then close the socket without waiting for one in return."""
         if self._session is not None and self._is_open:
             with suppress(ssl.SSLError):
                 self._session.unwrap()
@@ -292,7 +292,7 @@ class TlsServerLayer(TlsLayer):
         self._plaintext_response = plaintext_response
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Give the upper protocol its connection at once, before the TLS handshake."""
+        """Hand the new connection to the application protocol at once, before the TLS handshake."""
         super().connection_made(transport)
         self._upper.connection_made(self)
 

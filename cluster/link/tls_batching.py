@@ -17,12 +17,14 @@ from kvstore.cluster.link.tls import TlsProvider, TlsServerLayer
 from kvstore.cluster.link.tls_failures import TlsFailure
 
 BATCHED_BYTES_MAX = 4_096
-"""The largest message that is held back for batching. It is far below the size at which a socket applies back-pressure.
+"""The largest message whose encryption or decryption is delayed so that it can be batched with other connections.
+
+The size is far below that at which a socket applies back-pressure.
 """
 
 
 class _BatchedSteps:
-    """Runs a sequence of steps at the end of an event loop iteration, for all connections added during it."""
+    """Runs deferred TLS work, such as decrypting, for many connections at the end of an event loop iteration."""
 
     def __init__(self, *steps: Callable[[BatchingTlsLayer], None]) -> None:
         self._steps = steps
@@ -30,7 +32,7 @@ class _BatchedSteps:
         self._layers: list[BatchingTlsLayer] = []
 
     def add(self, layer: BatchingTlsLayer) -> None:
-        """Schedule the steps for a connection that has held back a message."""
+        """Add a connection with a deferred message to the TLS batch at the end of this event loop iteration."""
         if not self._layers:
             self._loop.call_soon(self._run)
         self._layers.append(layer)
@@ -99,19 +101,21 @@ class BatchingTlsLayer(TlsServerLayer):
             super().write(data)
 
     def eof_received(self) -> None:
-        """Process all held-back data now, because the socket closes after this call."""
+        """Process all data that was deferred for TLS batching now, because the socket closes after this call."""
         self._decrypt_held()
         self._deliver()
         self._encrypt_held()
         self._flush()
 
     def refuse(self, failure: TlsFailure) -> None:
-        """Discard held-back output and close the connection. OpenSSL cannot encrypt after a TLS failure."""
+        """Discard the output that was deferred for batching, and close the connection. OpenSSL cannot encrypt after a
+        failure.
+        """
         self._to_send = b""
         super().refuse(failure)
 
     def close(self) -> None:
-        """Send held-back output, then close the connection."""
+        """Send the output that was deferred for TLS batching, then close the connection."""
         self._encrypt_held()
         super().close()
 

@@ -23,7 +23,10 @@ from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 
 CACHED_ACCEPTS_BYTES_MAX = 128 * 1024
-"""The largest encoded AcceptMany that is kept for the next peer. A larger one is encoded again, to save memory."""
+"""The largest encoded batch of Paxos accepts that is cached for sending to the next peer.
+
+A larger batch is encoded again for each peer, to save memory.
+"""
 log = structlog.get_logger()
 
 
@@ -91,7 +94,9 @@ async def broadcast(
 
 
 class PeerTransport:
-    """Implements Transport over TCP, with one listener and one dialler for each other member."""
+    """Sends requests between nodes over TCP, with one listening socket and one outgoing connection to each other
+    member.
+    """
 
     def __init__(self, local: LocalNode, tasks: Tasks) -> None:
         self.local = local
@@ -116,7 +121,7 @@ class PeerTransport:
         self._tasks.spawn(self._refresh_liveness_forever(), "refresh peer liveness")
 
     def update_peers(self, topology: Topology) -> None:
-        """Start and stop diallers to match the topology that this node is about to adopt.
+        """Open and close outgoing connections to match the members of the topology that this node is about to adopt.
 
         A node that is not a member of that topology dials no peers. A member whose address has changed keeps its
         current connection until it restarts at the new address.
@@ -148,7 +153,7 @@ class PeerTransport:
             self.detector.discount_stall(now_s - start_s - pause_s, now_s)
 
     async def stop(self) -> None:
-        """Stop listening. The diallers stop when the node's tasks are cancelled."""
+        """Stop listening on the peer port. Outgoing connections close when the node's tasks are cancelled."""
         await self._listener.stop()
 
     def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
@@ -226,9 +231,9 @@ class PeerTransport:
     def _is_trusted_for_topology(self, identity: NodeIdentity) -> bool:
         """Return True if this node may take a newer topology from the caller.
 
-        A CA may also issue certificates to parties that are not nodes. An unknown caller that has shown only a
-        certificate, and no cluster secret, is therefore not trusted, unless this node knows no other member to learn
-        from.
+        A CA may also issue certificates to parties that are not nodes. So a caller that is not a known member, and has
+        shown a certificate but no cluster secret, is not trusted. The exception is a node that knows no other member,
+        and so has no other source for the topology.
         """
         members = self.local.topology().by_name
         return self.local.tls is None or bool(self.local.secret) or identity.name in members or len(members) == 1

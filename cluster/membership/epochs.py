@@ -37,9 +37,10 @@ from kvstore.cluster.model.placement import rebalance_replica_sets
 from kvstore.storage.ballot import NODE_IDS_MAX
 
 FORCED_EPOCH_GAP = 100
-"""The number of epochs skipped by a forced recovery, because the lost majority may have reached later epochs.
+"""The number of topology epochs to skip when an operator forces recovery after a majority of nodes was lost.
 
-The gap is multiplied by the forcing node's id plus one, so that two nodes never force the same epoch.
+The lost nodes may have reached later epochs, which must not be reused. The gap is multiplied by the forcing node's id
+plus one, so that two nodes never force the same epoch.
 """
 
 
@@ -97,7 +98,8 @@ def begin_change(
 def advance_change(topology: Topology, keys: int = 0, size_bytes: int = 0) -> Topology:
     """Return the topology for the next epoch of the membership change in progress.
 
-    `keys` and `size_bytes` are the amounts copied in the current epoch. They are recorded when streaming ends.
+    `keys` and `size_bytes` are the amounts of data copied to new replicas in the current epoch. They are recorded when
+    the copying ends.
     """
     change = topology.change
     assert change is not None, "no membership change is in progress"
@@ -141,7 +143,10 @@ def abort_change(topology: Topology) -> Topology:
 
 
 def surviving_replicas(topology: Topology, intact: Collection[int]) -> dict[int, tuple[int, ...]]:
-    """For each partition without a majority among the `intact` members, return the intact ones that hold it."""
+    """Find the partitions that have lost a majority of their replicas, and return the remaining replicas of each.
+
+    `intact` holds the ids of the members that still have their data.
+    """
     return {
         partition: tuple(node_id for node_id in topology.replica_ids[partition] if node_id in intact)
         for partition, node_ids in enumerate(topology.owners)
@@ -152,7 +157,7 @@ def surviving_replicas(topology: Topology, intact: Collection[int]) -> dict[int,
 def force_change(
     topology: Topology, survivors: Collection[int], intact: Collection[int], voters: Sequence[int], by_node_id: int
 ) -> Topology:
-    """Return the first topology of a forced recovery, which gives up a lost majority without a vote.
+    """Return the first topology of a forced recovery, which removes a lost majority of nodes without their agreement.
 
     The data on the surviving nodes is treated as all the data there is.
 

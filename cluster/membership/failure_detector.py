@@ -8,17 +8,20 @@ machine has longer intervals and therefore gets more time.
 from __future__ import annotations
 
 HEARTBEAT_INTERVAL_S = 0.2
-"""The time between two heartbeats to each peer. It is also the initial and the smallest mean interval."""
-SUSPECT_AFTER_INTERVALS = 3.0
-"""A peer is suspected after this many mean intervals of silence, which is 0.6 s in an idle cluster.
+"""The time between two heartbeats to each peer.
 
-A client should get a response within a second even if its key's primary has just paused. Cassandra waits for 18
-intervals, but here a false suspicion only routes requests through another replica.
+The failure detector also uses it as the initial and the smallest value of a peer's mean time between messages.
+"""
+SUSPECT_AFTER_INTERVALS = 3.0
+"""A peer is suspected to be down after a silence of this many times its mean time between messages.
+
+That is 0.6 s in an idle cluster. A client should get a response within a second even if its key's primary has just
+paused. Cassandra waits for 18 intervals, but here a false suspicion only routes requests through another replica.
 """
 MEAN_S_MAX = 1.0
-"""The upper limit on a peer's mean interval, so that even a very slow peer is suspected after three seconds."""
+"""The cap on a peer's mean time between messages, so that even a very slow peer counts as down after 3 s of silence."""
 _WEIGHT = 0.1
-"""The weight of the newest interval in the exponential moving average."""
+"""The weight of the newest sample in the moving average of the time between a peer's messages."""
 
 
 class FailureDetector:

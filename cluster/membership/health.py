@@ -22,7 +22,7 @@ class HealthFlag(IntFlag):
     BAD_CLOCK = 4
     """The node's wall clock differs from the other members' clocks by more than the allowed offset."""
     UNVERIFIED = 8
-    """The node has just started, and too few peers have confirmed so far that it has lost no state."""
+    """The node has just started, and is waiting for enough peers to confirm that it has not lost any data."""
     STUCK = 16
     """The node serves reads but cannot write to its database at all.
 
@@ -40,7 +40,7 @@ FLAG_DESCRIPTIONS = {
     HealthFlag.STUCK: "read-only: its database cannot be written at the moment",
     HealthFlag.LEAVING: "it is stopping",
 }
-"""A description of each health flag, shown for peers, whose heartbeats carry the flags but not the reasons."""
+"""A fixed description of each health flag. It is shown for peers, because heartbeats carry flags but no reasons."""
 WRITE_BLOCKING_FLAGS = (
     HealthFlag.READ_ONLY
     | HealthFlag.STUCK
@@ -85,11 +85,13 @@ class NodeHealth:
         return self._first_reason(READ_BLOCKING_FLAGS)
 
     def write_rejection(self, needs_space: bool = True) -> str | None:
-        """Return the reason why this node cannot promise, accept or propose, or None if it can."""
+        """Return the reason why this node cannot take part in writes, or None if it can."""
         return self._first_reason(_write_blocking_flags(needs_space))
 
     def partition_rejection(self, partition: int, is_read: bool, needs_space: bool = True) -> str | None:
-        """Return why this replica cannot serve a read, or a prepare or accept, in a partition, or None if it can."""
+        """Return why this node's health keeps it from serving a read or a write in this partition, or None if it can
+        serve it.
+        """
         flags = HealthFlag.UNVERIFIED if is_read else _write_blocking_flags(needs_space) & ~HealthFlag.RECOVERING
         return self._first_reason(flags | HealthFlag.RECOVERING if partition in self.recovering else flags)
 
@@ -120,7 +122,9 @@ class PeerHealth:
         self.protocols = {own_id: LATEST_PROTOCOL}
         """The highest protocol version that each node has reported, by node id."""
         self._restarted: set[int] = set()
-        """The peers whose entry in `protocols` describes a process that has ended."""
+        """The peers that have restarted since they last reported their protocol version, which may therefore be
+        outdated.
+        """
 
     def note_restart(self, node_id: int) -> None:
         """Record that a peer has restarted. It may run an older release now, which only its next heartbeat shows."""
@@ -136,7 +140,9 @@ class PeerHealth:
         return self.protocols.get(node_id, 0) >= protocol and node_id not in self._restarted
 
     def keeps_request_logs(self, node_id: int) -> bool:
-        """Return True if the node is known to support request ids. An older release silently drops them."""
+        """Return True if the node is known to store the request ids that make retries idempotent. Older releases drop
+        them.
+        """
         return self.supports_protocol(node_id, REQUEST_LOG_PROTOCOL)
 
     def supports_rebalancing(self, node_id: int) -> bool:
@@ -158,7 +164,7 @@ class PeerHealth:
         return node_id not in self._unreadable and self._is_alive(node_id)
 
     def is_writable(self, node_id: int, needs_space: bool = True) -> bool:
-        """Return True if the node appears to be alive and able to promise, accept and act as a primary."""
+        """Return True if the node appears to be alive and has no health flag that blocks writes."""
         if node_id == self._own_id:
             flags = self._own.flags
             return not flags or not flags & _write_blocking_flags(needs_space)
@@ -178,8 +184,8 @@ class PeerHealth:
     def writable(self, node_ids: Sequence[int], needs_space: bool = True) -> list[int]:
         """Return the given nodes that can serve writes, in their original order.
 
-        If the write needs no disk space, nodes with a full disk are included too. They come last, because they are not
-        the primary for any other write.
+        If the write needs no disk space, as with a delete, nodes with a full disk are included too. They come last, so
+        that the first node, which acts as the primary, is the same as for other writes.
         """
         if not self._unwritable and not self._own.flags:
             own_id = self._own_id
@@ -193,7 +199,7 @@ class PeerHealth:
         return found
 
     def isolation_reason(self, node_ids: Sequence[int], majority: int) -> str | None:
-        """Return an error message if this node reaches too few of these replicas to propose, and otherwise None.
+        """Return an error message if this node cannot reach a majority of these replicas, and otherwise None.
 
         Other nodes may still reach a majority: a firewall can let their connections in and block this node's outgoing
         ones.

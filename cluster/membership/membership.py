@@ -20,13 +20,17 @@ from msgspec import structs
 from kvstore.cluster.membership.topology import RemovedMember, Topology, cluster_id_of
 
 FORMING = 0
-"""The epoch of a topology that is not complete yet. The first real epoch is 1."""
+"""The placeholder epoch number of a new cluster's topology until all zones are known. The first real epoch is 1."""
 PeerAddresses = Mapping[str, tuple[str, int]]
 """Maps each member's name to the host and port at which the other members reach it."""
 
 
 class Membership:
-    """Holds this node's current topology. Until the topology is formed, its epoch is 0 and it must not be used."""
+    """Holds this node's current cluster topology.
+
+    A new cluster's topology is incomplete until every member has reported its zone. Until then its epoch is 0, and it
+    must not be used.
+    """
 
     def __init__(self, topology: Topology, *, unknown_zones: set[str], on_formed: Callable[[Topology], None]) -> None:
         """Start from a stored or initial topology.
@@ -107,10 +111,10 @@ def address_mismatch(known: Topology, configured: PeerAddresses) -> str | None:
 
 
 def topology_from_copies(known: Topology, cluster_name: str, configured: PeerAddresses, replicas: int) -> Topology:
-    """Return the first topology of a new cluster that runs on copies of the data directories of the cluster `known`.
+    """Return the first topology of a new cluster that is started from copies of another cluster's data directories.
 
-    Every node computes the same result. Raises ValueError if some keys would belong on nodes whose copies do not
-    contain them.
+    `known` is the topology of the original cluster. Every node computes the same result. Raises ValueError if some keys
+    would belong on nodes whose copies do not contain them.
     """
     cluster_id = cluster_id_of(cluster_name, configured, replicas, known.partitions, is_of_copies=True)
     if cluster_id == known.cluster_id:
@@ -118,7 +122,8 @@ def topology_from_copies(known: Topology, cluster_name: str, configured: PeerAdd
     names = ", ".join(member.name for member in known.members)
     if not configured.keys() <= known.by_name.keys():
         raise ValueError(
-            f"copies must keep their node names. The members were {names}, but --members lists {', '.join(configured)}"
+            f"copied data directories must keep their node names. The members were {names}, but --members lists "
+            f"{', '.join(configured)}"
         )
     members = tuple(
         structs.replace(member, peer_host=configured[member.name][0], peer_port=configured[member.name][1])
@@ -139,12 +144,16 @@ def topology_from_copies(known: Topology, cluster_name: str, configured: PeerAdd
     sets = zip(known.owners, topology.owners, strict=True)
     if replicas != known.replicas or any(len(now) < n or not set(now) <= set(before) for before, now in sets):
         raise ValueError(
-            "some keys would belong on nodes that do not have them. Copy the data directories of all members "
-            f"({names}), and start them with --replicas {known.replicas}"
+            "some keys would be assigned to nodes whose copied data directories do not contain them. "
+            f"Copy the data directories of all members ({names}), and start them with --replicas {known.replicas}"
         )
     return topology
 
 
 def copies_have_all_writes(known: Topology, topology: Topology) -> bool:
-    """Return True if every majority of the copied nodes has all writes that the original cluster had committed."""
+    """Return True if a cluster started from copied data directories is sure to see every write that the original
+    committed.
+
+    This holds if every majority of the new cluster overlaps every majority of the original cluster.
+    """
     return known.n - known.majority < topology.majority

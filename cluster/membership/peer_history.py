@@ -1,20 +1,23 @@
 """What this node remembers about its peers, so that a peer that has lost state can find that out after a restart.
 
-For each peer, the history holds the id of its data directory (its incarnation), the highest commit sequence number that
-it has reported, and the run of its process that reported it (its boot id, a random number chosen at each start).
+For each peer, the history holds three values. The incarnation is the random id of the peer's data directory. The commit
+sequence number is the highest count of disk commits that the peer has reported. The boot id is a random number that the
+peer's process chooses at each start; it tells one run of that process from the next.
 
-Only the reports of a full member are recorded. A full member is one that is neither unverified nor recovering. Any
-other peer must not overwrite the values against which it will be checked. The history does record that a peer is
-recovering. Such a peer already votes on the partitions that it has recovered, so until one run has finished recovery,
-any data directory that comes after it has missed writes, even the one that was recorded before.
+These values are recorded only from a full member: a peer that has passed its startup check for lost state and is not
+recovering. Any other peer must not overwrite the values against which it will be checked.
 
-If a peer without any history asks for its history, the query and its incarnation are recorded. The reply may allow that
-peer to start voting, so a later query from a different data directory must learn of it. This record hides nothing,
-because there was no earlier history.
+The history does record that a peer is recovering, because such a peer already votes on the partitions that it has
+recovered. Until that recovery finishes, any data directory with which the peer restarts counts as having missed writes,
+even the one that was recorded before.
 
-A starting peer is always told the history from *before* its current run, however often it asks. What it has reported
-since then can therefore neither count against it nor hide what it has lost. If a later run of the same member has been
-seen, the peer is told that it is superseded: two processes are running on copies of one data directory.
+If a peer without any history asks for its history, the id of its data directory is recorded. The reply may allow that
+peer to start voting, so the peer must be warned if it later returns with a different data directory. This record
+overwrites nothing, because there was no earlier history.
+
+A starting peer always gets what was known *before* its process started, however often it asks. Its newer reports can
+therefore neither raise a false alarm nor hide what it has lost. If a newer process of the same member has been seen,
+the reply says that the peer is superseded: two processes are running on copies of one data directory.
 """
 
 from __future__ import annotations
@@ -27,17 +30,17 @@ from msgspec import structs
 from kvstore.cluster.protocol.heartbeat_messages import RememberedState
 
 PEERS = "peers"
-"""The node metadata key under which the peer history is stored."""
+"""The node metadata key for the peer history, which holds each peer's data directory id and count of disk commits."""
 PERSIST_AFTER_COMMITS = 16
-"""The number of commits by which a peer must advance before its history is written to disk again.
+"""This node saves a peer's count of disk commits to its own disk only after that count has grown by this much.
 
-Writing the history is itself a commit, which the peers then record. Without this threshold, idle nodes would keep
+Saving the count is itself a commit, which the peers then record in turn. Without this threshold, idle nodes would keep
 triggering each other's writes forever.
 """
 
 
 class PeerRun(msgspec.Struct, frozen=True, array_like=True):
-    """What this node has observed of one run of a peer's process."""
+    """What this node has observed of a peer between one start of the peer's process and the next."""
 
     incarnation: str
     boot: int
@@ -45,27 +48,30 @@ class PeerRun(msgspec.Struct, frozen=True, array_like=True):
     is_recovering: bool = False
     """True if the peer was recovering from state loss when it was last heard from.
 
-    The incarnation and commit sequence number are then those of its previous full run, or empty if none was seen.
+    The data directory id and the commit count are then the last ones from before the recovery, or empty if none were
+    seen.
     """
     has_only_asked: bool = False
-    """True if the peer has asked for its history, had none, and has not been seen as a full member since.
+    """True if this node knows the peer only from its startup query, in which the peer checks whether it has lost state.
 
-    It may be a full member by now, so a different data directory would have missed its votes. The commit sequence
-    number is 0 and has no meaning.
+    The peer may have started voting since then. If it returns with a different data directory, it has therefore lost
+    those votes. The commit sequence number is 0 and has no meaning.
     """
 
     @property
     def is_full(self) -> bool:
-        """Return True if the peer was a full member, neither unverified nor recovering, when last heard from."""
+        """Return True if the peer, when last heard from, had passed its startup check for lost state and was not
+        recovering.
+        """
         return not (self.is_recovering or self.has_only_asked)
 
 
 class PeerRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The two most recent runs of one peer that this node has observed."""
+    """What this node has observed of a peer's latest process, and of the process before the peer's last restart."""
 
     last: PeerRun
     before: PeerRun | None = None
-    """The run that was observed before `last`, if there was one."""
+    """What was observed of the peer's process before its last restart, or None if no earlier process was seen."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -73,24 +79,34 @@ _decode = msgspec.msgpack.Decoder(dict[int, PeerRecord]).decode
 
 
 class PeerHistory:
-    """Remembers the incarnation and commit sequence number of each peer. The caller stores the history on disk."""
+    """Remembers each peer's data directory id and count of disk commits, so that a peer can detect that it has lost
+    state.
+
+    The caller stores the history on disk.
+    """
 
     def __init__(self, written: bytes | None) -> None:
         """Load the history from the bytes that pack() returned. `written` is None for a new data directory."""
         self._records = _decode(written) if written else {}
         self._written = dict(self._records)
         self._loaded_boots = {record.last.boot for record in self._records.values()}
-        """The boot ids of runs that are known only from disk. Those runs may have committed more than was recorded."""
+        """The boot ids of the peer processes that this node knows only from its own disk, and has not heard from since
+        it started.
+
+        Those peers may have made more commits than were recorded.
+        """
         self._early: dict[int, tuple[int, int]] = {}
-        """The boot id and commit sequence number of each run that has not yet reported being a full member."""
+        """The boot id and commit count of each peer that has replied to requests but has not yet reported that its data
+        is intact.
+        """
 
     @property
     def node_ids(self) -> frozenset[int]:
-        """Return the ids of all peers that have a history."""
+        """Return the ids of all peers about which this node remembers anything."""
         return frozenset(self._records)
 
     def history_for(self, node_id: int, boot: int) -> RememberedState | None:
-        """Return what was known about a peer before its run `boot`, or None if nothing was."""
+        """Return what this node knew about a peer before its process with the boot id `boot` started, or None."""
         record = self._records.get(node_id)
         if record is None:
             return None
@@ -109,12 +125,14 @@ class PeerHistory:
         return run is not None and run.boot in self._loaded_boots
 
     def note_query(self, node_id: int, incarnation: str, boot: int) -> None:
-        """Record that an unverified peer has asked for its history, unless the peer already has one."""
+        """Record the data directory id of a starting peer that asks whether it has lost state, unless the peer is
+        known.
+        """
         if node_id not in self._records:
             self._records[node_id] = PeerRecord(PeerRun(incarnation, boot, 0, has_only_asked=True))
 
     def note_full_member(self, node_id: int, incarnation: str, boot: int, commit_sequence: int) -> None:
-        """Record the incarnation, boot id and commit sequence number that a full member has reported."""
+        """Record the data directory id, boot id and commit count of a peer that reports that its data is intact."""
         self._loaded_boots.discard(boot)
         record = self._records.get(node_id)
         early_boot, early_sequence = self._early.get(node_id, (0, 0))
@@ -143,7 +161,7 @@ class PeerHistory:
             self._records[node_id] = PeerRecord(run, last)
 
     def note_commit_sequence(self, node_id: int, boot: int, commit_sequence: int) -> None:
-        """Record the commit sequence number from a peer's reply frame."""
+        """Record the count of disk commits that a peer has sent along with its replies."""
         record = self._records.get(node_id)
         if record is not None and record.last.boot == boot and record.last.is_full:
             self._advance(node_id, record, commit_sequence)
@@ -151,12 +169,14 @@ class PeerHistory:
             self._early[node_id] = (boot, commit_sequence)
 
     def clear(self) -> None:
-        """Discard the whole history. After this node has lost state itself, its history of others may be very old."""
+        """Forget all peers. After this node has lost state itself, what it remembers may be very old."""
         self._records.clear()
         self._early.clear()
 
     def must_persist(self, node_id: int) -> bool:
-        """Return True if a peer's incarnation or recovery status is not on disk yet. That write must not be delayed."""
+        """Return True if a peer's data directory id or recovery status is not on disk yet. That write must not be
+        delayed.
+        """
         record = self._records.get(node_id)
         written = self._written.get(node_id)
         if record is None or written is None:
@@ -165,8 +185,9 @@ class PeerHistory:
         return not is_known or written.last.is_recovering != record.last.is_recovering
 
     def should_persist(self, is_down: Callable[[int], bool]) -> bool:
-        """Return True if the stored history is stale: a peer has a new run, has many new commits, or has any and is
-        down.
+        """Return True if what this node remembers about its peers should be saved to disk again.
+
+        This is so if a peer has restarted, has made many commits since the last save, or is down and has made any.
         """
         return any(self._is_behind(node_id, record, is_down) for node_id, record in self._records.items())
 
@@ -182,7 +203,7 @@ class PeerHistory:
         return growth >= PERSIST_AFTER_COMMITS or is_down(node_id)
 
     def pack(self) -> bytes:
-        """Encode the whole history for storage, and treat it as written from now on."""
+        """Encode what this node remembers about its peers for storage, and treat it as saved from now on."""
         self._written = dict(self._records)
         return _encode(self._records)
 
@@ -193,10 +214,11 @@ class PeerHistory:
 
 
 def keep_only_incarnations(written: bytes | None) -> bytes:
-    """Reduce an encoded peer history to the incarnations, which are all that stays valid in copied data directories.
+    """Strip the stored peer history down to each peer's data directory id, for a cluster that starts from copied
+    directories.
 
-    Copies of a running cluster are taken at different moments, so a peer's commit sequence number says nothing about
-    its copy.
+    The directories of a running cluster are copied at different moments, so the commit count that is remembered for a
+    peer says nothing about that peer's copy.
     """
     records = _decode(written) if written else {}
     runs = {

@@ -1,4 +1,6 @@
-"""The steps that an operator can stage. All staged steps are committed together as one membership change."""
+"""The steps of a membership change, such as adding or removing a node. An operator stages them, then commits them
+together.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,9 @@ import msgspec
 
 
 class _Step(msgspec.Struct, frozen=True, tag_field="step", tag=str.lower):
-    """Base class of the steps. In JSON the field "step" gives the kind, as in {"step": "join", "name": "n4"}."""
+    """Base class of the steps of a membership change. In JSON, "step" gives the kind, as in {"step": "join", "name":
+    "n4"}.
+    """
 
 
 class Join(_Step, frozen=True):
@@ -78,7 +82,9 @@ MembershipStep = Join | Leave | Replace | SetAddress | SetZone | SetReplicas | B
 
 
 def add_step(staged: tuple[MembershipStep, ...], step: MembershipStep) -> tuple[MembershipStep, ...]:
-    """Return the staged steps with `step` added. The new step replaces an earlier one that sets the same thing."""
+    """Return the staged steps of a membership change with `step` added. It replaces an earlier step for the same
+    setting.
+    """
     return tuple({_subject(candidate): candidate for candidate in (*staged, step)}.values())
 
 

@@ -1,8 +1,8 @@
 """The cluster topology: its members, replication factor, partition placement and epoch number.
 
-Everything that depends on the membership is computed once for each topology and cached. A request uses one topology
-from start to finish, and replicas keep serving that topology for one more epoch. The quorums of any two consecutive
-epochs intersect, so requests are not disturbed when the epoch changes.
+Everything that depends on the membership is computed once for each topology and cached. Each new topology has a higher
+epoch number. A request uses one topology from start to finish, and replicas also accept requests from the previous
+epoch. The quorums of any two consecutive epochs intersect, so a topology change does not disturb requests in flight.
 """
 
 from __future__ import annotations
@@ -56,26 +56,31 @@ The ids are sorted, because the order of preference does not matter for voting.
 
 
 class ChangePhase(StrEnum):
-    """The phases of a membership change. Each phase is one epoch."""
+    """The phases of a membership change. Each phase has its own topology, with a new epoch number."""
 
     ADMITTING = "admitting"
     """The joining nodes have become members, but hold no data yet."""
     JOINT = "joint"
-    """New requests need a majority of both the old and the new replicas.
+    """In this phase of a membership change, new requests need a majority of both the old and the new replicas.
 
-    Requests from the previous epoch, which need only the old majority, are still served.
+    Requests that started in the previous phase, which need only a majority of the old replicas, are still served.
     """
     STREAMING = "streaming"
-    """Data is copied to the new replicas.
+    """In this phase of a membership change, data is copied to the new replicas.
 
-    Requests that need only the old majority are no longer served, so a majority of the old replicas has everything that
-    the new ones may lack.
+    Every write that is still served must also reach a majority of the new replicas. So only earlier writes need
+    copying, and a majority of the old replicas has all of them.
     """
     SWITCHED = "switched"
-    """Only the new replicas count towards a quorum. The old ones still serve requests from the previous epoch."""
+    """In this phase of a membership change, only the new replicas count towards a quorum.
+
+    The old replicas still serve requests that started in the previous phase.
+    """
     DONE = "done"
     RETURNING = "returning"
-    """The change is being rolled back. Only the old replicas count again, and the joining nodes leave."""
+    """The membership change is being rolled back. Only the old replicas count for a quorum, and the joining nodes
+    leave.
+    """
     ABORTED = "aborted"
 
 
@@ -83,34 +88,42 @@ class MembershipChange(msgspec.Struct, frozen=True, omit_defaults=True):
     """A committed membership change, which is either in progress or finished."""
 
     number: int
-    """The first epoch of the change, which also identifies it."""
+    """The topology epoch in which this membership change began. The number also serves as the id of the change."""
     steps: tuple[str, ...]
     phase: ChangePhase
     voters: tuple[int, ...] = msgspec.field(name="electorate", default=())
-    """The ids of the members that vote on the next epoch while this change is in progress."""
+    """The ids of the members that vote on the next topology while this membership change is in progress."""
     members: tuple[Member, ...] = ()
-    """The members that the cluster will have when the change has finished."""
+    """The members that the cluster will have when the membership change has finished."""
     replicas: int = 0
     placement: Placement = ()
-    """The placement that is not in effect: the new one before the SWITCHED phase, and the old one from then on."""
+    """The assignment of partitions to nodes that is currently not in effect.
+
+    Before the membership change switches to the new replicas, this is the new assignment. Afterwards it is the old one.
+    """
     joining: tuple[int, ...] = ()
     given_up: tuple[int, ...] = ()
-    """The ids of leaving members that were down when the change was committed. The change does not wait for them."""
+    """The ids of leaving members that were down when the membership change began. The change does not wait for them."""
     is_forced: bool = False
-    """True for a forced recovery from a lost majority, which cannot be aborted."""
+    """True if an operator forced this membership change after a majority of nodes was lost. It cannot be aborted."""
     partitions: int = 0
     keys_copied: int = 0
     bytes_copied: int = 0
-    """The bytes that the change has copied. Like `partitions` and `keys_copied`, this is only for display."""
+    """The bytes that the membership change has copied. Like `partitions` and `keys_copied`, this is only for display.
+    """
 
     @property
     def may_abort(self) -> bool:
-        """Return True if the change can still be aborted: it is not forced and has not switched to the new replicas."""
+        """Return True if the membership change can be aborted: it is not forced and has not switched to the new
+        replicas.
+        """
         return self.phase in (ChangePhase.ADMITTING, ChangePhase.JOINT, ChangePhase.STREAMING) and not self.is_forced
 
 
 class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
-    """The members of the cluster and the partitions that each holds. A change creates a new topology and epoch.
+    """The members of the cluster and the partitions that each holds.
+
+    A topology is immutable. A membership change creates new topologies with higher epoch numbers.
 
     A cluster's first topology sets none of the fields that have defaults, so it encodes to exactly the bytes that nodes
     of protocol version 4 expect.
@@ -123,13 +136,18 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     """The configured replication factor. The effective one, `n`, is lower if there are too few members."""
     partitions: int
     placement: Placement = ()
-    """The explicit placement. It is empty until the first membership change, and rendezvous hashing applies instead."""
+    """For each partition, the ids of the nodes that hold it.
+
+    This is empty until the first membership change. Until then, rendezvous hashing assigns the partitions.
+    """
     last_change: MembershipChange | None = msgspec.field(name="last_move", default=None)
     removed: tuple[RemovedMember, ...] = msgspec.field(name="former", default=())
 
     @property
     def is_changed(self) -> bool:
-        """Return True if a membership change was ever committed. Nodes and data directories then need version 5."""
+        """Return True if the cluster's membership was ever changed. Protocol version 5 and schema version 5 are then
+        required.
+        """
         return bool(self.placement)
 
     @cached_property
@@ -160,16 +178,16 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def voters(self) -> tuple[int, ...]:
-        """Return the ids of the members that vote on the next epoch.
+        """Return the ids of the members that vote on the cluster's next topology.
 
-        During a membership change this excludes joining nodes until the switch to the new replicas, and leaving nodes
-        after it.
+        During a membership change, joining nodes vote only after the switch to the new replicas, and leaving nodes only
+        before that switch.
         """
         return tuple(self.by_node_id) if self.change is None else self.change.voters
 
     @cached_property
     def leaving(self) -> frozenset[int]:
-        """Return the ids of the nodes that will no longer be members when the change in progress has finished."""
+        """Return the ids of the nodes that the membership change in progress will remove from the cluster."""
         staying = self.members if self.change is None else self.change.members
         return frozenset(self.by_node_id) - {member.node_id for member in staying}
 
@@ -210,7 +228,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def votes(self) -> tuple[VoteCounter, ...]:
-        """Return, for each partition, the function that counts how many votes a set of its replicas is worth."""
+        """Return, for each partition, a function that counts the votes of a set of replicas towards a quorum."""
         return tuple(
             len if len(sets) == 1 and len(sets[0]) == self.n else JointVotes(self.n, tuple(map(frozenset, sets)))
             for sets in self.replica_sets
@@ -250,7 +268,9 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return len if self.change is None else self.votes[partition_of(key, self.partitions)]
 
     def serves(self, epoch: int) -> bool:
-        """Return True if a node with this topology serves requests that were sent under `epoch`."""
+        """Return True if a node with this topology accepts requests from a sender whose topology has the given epoch
+        number.
+        """
         return epoch == self.epoch or (self.is_changed and epoch == self.epoch - 1)
 
     def is_transient(self, node_id: int) -> bool:
@@ -258,14 +278,19 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return node_id not in self.by_node_id or node_id in self.leaving or node_id not in self.voters
 
     def holds_partition(self, node_id: int, partition: int) -> bool:
-        """Return True if the node is a replica of the partition in any epoch that is still served."""
+        """Return True if the node is a replica of the partition, or was one in the previous topology that is still
+        served.
+        """
         if node_id in self.replica_ids[partition]:
             return True
         return self.is_ending and self.change is not None and node_id in self.change.placement[partition]
 
     @property
     def is_ending(self) -> bool:
-        """Return True if a membership change has switched or been aborted, and only waits for older work to finish."""
+        """Return True if a membership change is in its last phase, in which it only waits for older requests to finish.
+
+        The change has then either switched to the new replicas or been aborted.
+        """
         return self.change is not None and self.change.phase in (ChangePhase.SWITCHED, ChangePhase.RETURNING)
 
     def replicas_of_each(self, keys: Iterable[bytes]) -> list[tuple[int, ...]]:

@@ -21,7 +21,11 @@ from kvstore.cluster.model.consistency import majority
 SAMPLES_MAX = 8
 """The number of clock samples kept for each peer, which covers about a second and a half of heartbeats."""
 ROUNDING_MS = 50.0
-"""The difference between two clock samples, beyond their errors, that is put down to rounding or clock slewing."""
+"""Two samples of a peer's clock may differ by this much beyond their measurement errors before the clock counts as
+having jumped.
+
+The margin allows for rounding and for gradual clock adjustment.
+"""
 
 
 class ClockSample(NamedTuple):
@@ -47,12 +51,17 @@ class ClockAssessment(NamedTuple):
     status: ClockStatus
     """The status of this node's own wall clock."""
     differing_ms: dict[int, float]
-    """How far ahead of this node's clock each peer is that differs by more than the allowed offset, by node id."""
-    wrong_ms: dict[int, float]
-    """How far ahead of this node's clock each peer is whose clock disagrees with every possible majority, by node id.
+    """The clock offset of each peer whose clock differs from this node's by more than is allowed, by node id.
 
-    Such a peer reaches the same conclusion about itself once it has as many samples. Two clocks can differ by more than
-    the allowed offset and still both be right.
+    A positive offset means that the peer's clock is ahead.
+    """
+    wrong_ms: dict[int, float]
+    """The clock offset of each peer whose clock is wrong, by node id. A positive offset means ahead of this node's
+    clock.
+
+    A clock is wrong if it differs from so many others that no majority can agree with it. The peer reaches the same
+    conclusion about itself once it has as many samples. Two clocks can differ by more than the allowed offset and still
+    both be right.
     """
 
 
@@ -66,7 +75,8 @@ class WallClocks:
     def record_sample(self, node_id: int, wall_ms: int, sent_s: float, received_s: float) -> None:
         """Record the wall clock time from a peer's reply. `sent_s` and `received_s` are on this node's monotonic clock.
 
-        A sample is ignored if its round trip was too slow to say anything about the allowed offset.
+        A sample is ignored if its round trip was so slow that the measurement error exceeds half the allowed clock
+        offset.
         """
         sample = ClockSample(wall_ms - (sent_s + received_s) * 500, (received_s - sent_s) * 500)
         if sample.error_ms > self.allowed_offset_ms / 2:
@@ -112,7 +122,9 @@ class WallClocks:
         )
 
     def _status(self, clock_ms: float, clocks_ms: list[float], members: int) -> ClockStatus:
-        """Return the status of the clock `clock_ms` among `clocks_ms`. All are offsets from this node's clock."""
+        """Return whether the clock `clock_ms` agrees with a majority of `clocks_ms`. All are offsets from this node's
+        clock.
+        """
         agreeing = sum(abs(other_ms - clock_ms) <= self.allowed_offset_ms for other_ms in clocks_ms)
         if agreeing >= majority(members):
             return ClockStatus.RIGHT

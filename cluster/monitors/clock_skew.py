@@ -49,7 +49,9 @@ class ClockSkewMonitor:
         self._assess()
 
     def check(self) -> None:
-        """Check this node's own wall clock for skew and for steps. Call this with every heartbeat."""
+        """Check whether this node's wall clock has jumped or differs from its peers' clocks. Call this with every
+        heartbeat.
+        """
         self._assess()
         self._follow_wall_clock()
 

@@ -1,10 +1,10 @@
 """Monitors the disk. A node that cannot write to its disk rejects writes, and resumes by itself when it can.
 
-A replica that cannot write cannot promise either, but it can still serve reads. The node therefore becomes read-only
-while a reserve of disk space is left. The reserve is for deletes and lock operations (protocol/disk_full.py) and for
-the node's own small writes: its clock ceiling, peer history and GC watermarks. Other writes go through the other
-replicas in the meantime. The space that deletes free is returned to the file system at once, so deleting keys is a way
-out of a full disk.
+A replica that cannot write cannot take part in Paxos, but it can still serve reads. The node therefore becomes
+read-only while a reserve of disk space is still free. The reserve is for deletes and lock operations
+(protocol/disk_full.py), and for the node's own metadata: the upper bound of its ballots, its peer history and its GC
+watermarks. Other writes go through the other replicas in the meantime. The space that deletes free is returned to the
+file system at once, so deleting keys is a way out of a full disk.
 """
 
 from __future__ import annotations
@@ -22,21 +22,29 @@ from kvstore.storage.group_commit import GroupCommit
 INTERVAL_S = 0.25
 """The time between two checks of the disk."""
 NEARLY_FULL_FACTOR = 8
-"""The disk counts as nearly full when its free space is less than this multiple of the reserve."""
+"""The disk counts as nearly full when its free space is less than this multiple of the required minimum free space."""
 NEARLY_FULL_INTERVAL_S = 0.01
-"""The time between two checks of a nearly full disk. Everything written between two checks must fit into the reserve.
+"""The time between two checks of a nearly full disk.
+
+It is short, because everything written between two checks must fit into the disk space that is kept in reserve.
 """
 URGENT_STEP_BYTES = 256 << 10
-"""The space returned to the file system in one step when the disk is full. It is small because deletes wait for it."""
+"""How much unused database space is returned to the file system at a time when the disk is full.
+
+The amount is small, because deletes have to wait for it.
+"""
 RESERVE_BYTES = 64 << 20
 """The default reserve of free disk space. It covers the write-ahead log and some seconds of writes to a fast disk."""
 RESERVE_FRACTION_MAX = 0.05
-"""The largest fraction of a disk that the reserve may take, which matters on small disks."""
+"""The largest fraction of a disk that a node keeps free as a reserve. This limit matters on small disks."""
 RESUME_FACTOR = 1.25
-"""Writes resume when this multiple of the reserve is free, so that a disk at the limit does not flap."""
+"""A node with a full disk accepts writes again when this multiple of its minimum free space is free.
+
+The margin keeps a node at the limit from switching back and forth.
+"""
 
 STEP_BYTES = 1 << 20
-"""The space returned to the file system in one background step: 256 pages, which take a few milliseconds."""
+"""How much unused database space is returned to the file system at a time: 256 pages, which take a few milliseconds."""
 PAUSE_S = 0.25
 """The pause between two background steps that return space to the file system, which leaves time for writes."""
 LARGE_WAL_BYTES = 96 << 20

@@ -1,7 +1,10 @@
-"""Barriers, which freeze a replica's old records while a GC watermark is raised (see cluster/repair/tombstone_gc/).
+"""Barriers, which guard a replica's old records against late writes while tombstones are garbage-collected.
 
-    open         the barrier breaks if a write at or below its ballot is accepted or displaced on this replica
-    committed    every accept at or below its ballot is rejected, for all keys of the partition
+Garbage collection (cluster/repair/tombstone_gc/) compares a partition's replicas up to some ballot. It then raises the
+GC watermark, up to which tombstones may be purged, to that ballot. A barrier at that ballot has two states:
+
+    open         writes are allowed, but one at or below the ballot invalidates ("breaks") the barrier
+    committed    every write at or below the ballot is rejected, for all keys of the partition
 
 An open barrier only observes, so that the replicas can be compared while they keep working. If it is unbroken when it
 is committed, the result of the comparison still holds. A committed barrier keeps that result true until the watermark
@@ -19,7 +22,10 @@ from __future__ import annotations
 from kvstore.storage.ballot import NONE
 
 BARRIER_TIMEOUT_S = 60.0
-"""How long an open barrier waits to be committed. Raising a GC watermark takes only a few round trips."""
+"""How long a replica watches for late writes before it abandons an unconfirmed round of tombstone garbage collection.
+
+Such a round takes only a few round trips.
+"""
 
 
 class _Barrier:
@@ -32,7 +38,11 @@ class _Barrier:
 
 
 class Barriers:
-    """The open and committed tombstone GC barriers of one replica. Each partition has at most one of each."""
+    """A replica's barriers, which guard old records against late writes while tombstones are garbage-collected.
+
+    An open barrier only detects such writes, and a committed barrier rejects them. Each partition has at most one of
+    each.
+    """
 
     def __init__(self) -> None:
         self._pending: dict[int, _Barrier] = {}
@@ -40,61 +50,90 @@ class Barriers:
 
     @property
     def is_active(self) -> bool:
-        """Return True if any partition has a barrier. Usually none has, and accepts skip the barrier checks."""
+        """Return True if tombstone garbage collection is guarding any partition against late writes.
+
+        Usually it is not, and writes skip the extra checks.
+        """
         return bool(self._pending or self._committed)
 
     def open(self, partition: int, watermark: int, now_s: float) -> None:
-        """Open a barrier at `watermark`. It replaces the partition's open barrier, unless that has the same ballot."""
+        """Start watching a partition for late writes at or below `watermark`, in preparation for purging tombstones.
+
+        This opens a barrier. It replaces the partition's open barrier, unless that one has the same ballot.
+        """
         barrier = self._pending.get(partition)
         if barrier is None or barrier.watermark != watermark:
             self._pending[partition] = _Barrier(watermark, now_s + BARRIER_TIMEOUT_S)
 
     def note_write(self, partition: int, ballot: int, reason: str) -> None:
-        """Record an accepted or displaced write, which breaks an open barrier at or above its ballot."""
+        """Record a write, so that tombstone garbage collection notices if an old record has changed.
+
+        If the write's ballot is at or below that of the partition's open barrier, the barrier can no longer be
+        committed.
+        """
         barrier = self._pending.get(partition)
         if barrier is not None and ballot <= barrier.watermark and not barrier.broken_by:
             barrier.broken_by = reason
 
     def failure_reason(self, partition: int, watermark: int) -> str | None:
-        """Return why the partition's barrier at `watermark` is broken or gone, or None if it is still intact."""
+        """Return why tombstone garbage collection up to `watermark` cannot continue in the partition, or None if it
+        can.
+
+        Either a late write has arrived, or the barrier that watches for such writes is no longer open.
+        """
         barrier = self._pending.get(partition)
         if barrier is None or barrier.watermark != watermark:
             return "its GC barrier is no longer open"
         return barrier.broken_by or None
 
     def commit(self, partition: int, watermark: int) -> None:
-        """Commit a barrier, so that writes at or below `watermark` are rejected from now on.
+        """Start rejecting writes at or below `watermark` in the partition, so that tombstones can be purged safely.
 
-        The caller has checked that the barrier is intact and that all replicas are equal up to it.
+        The caller has checked that no such write has arrived since open(), and that all replicas are equal up to that
+        ballot.
         """
         self._committed[partition] = max(watermark, self._committed.get(partition, NONE))
         self.cancel(partition)
 
     def committed_ballot(self, partition: int) -> int:
-        """Return the ballot up to which accepts are rejected in the partition, or NONE if no barrier is committed."""
+        """Return the ballot up to which tombstone garbage collection blocks writes in the partition, or NONE."""
         return self._committed.get(partition, NONE)
 
     def may_purge(self, partition: int, watermark: int) -> bool:
-        """Return True if a committed barrier guarantees that records up to `watermark` are unchanged since the
-        comparison.
+        """Return True if tombstones up to `watermark` may be purged from the partition.
+
+        This requires a committed barrier, which has blocked all writes up to that ballot since the replicas were found
+        to be equal.
         """
         return self.committed_ballot(partition) >= watermark
 
     def note_purged(self, partition: int, watermark: int) -> None:
-        """Drop the partition's committed barrier if the GC watermark has reached it, as the watermark replaces it."""
+        """Remove the partition's temporary block on old writes once tombstones have been purged up to its ballot.
+
+        From then on, the permanent GC watermark takes its place.
+        """
         if self.committed_ballot(partition) <= watermark:
             self._committed.pop(partition, None)
 
     def invalidate(self, partition: int) -> None:
-        """Drop all barriers of a partition whose records have changed by other means than accepts, such as recovery."""
+        """Abandon tombstone garbage collection in a partition whose records were changed outside Paxos, as in recovery.
+
+        Both the open and the committed barrier are dropped.
+        """
         self._pending.pop(partition, None)
         self._committed.pop(partition, None)
 
     def cancel(self, partition: int) -> None:
-        """Drop the partition's open barrier. A committed barrier stays."""
+        """Stop watching the partition for late writes on behalf of tombstone garbage collection.
+
+        A committed barrier, which already rejects such writes, stays in force.
+        """
         self._pending.pop(partition, None)
 
     def expire(self, now_s: float) -> None:
-        """Drop the open barriers that were not committed in time. Committed barriers stay."""
+        """Stop watching for late writes in partitions where tombstone garbage collection has not continued in time.
+
+        Committed barriers, which already reject such writes, stay in force.
+        """
         for partition in [partition for partition, barrier in self._pending.items() if barrier.until_s <= now_s]:
             del self._pending[partition]

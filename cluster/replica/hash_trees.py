@@ -23,15 +23,17 @@ from kvstore.storage.keyspace import HASH_BITS, hash_of, hash_range_of, partitio
 from kvstore.storage.record import Record
 
 LEAVES = 256
-"""The number of leaves per partition. Their sums take 2 KiB, and a million keys in 64 partitions give 61 keys per leaf.
+"""The number of hash tree leaves per partition.
+
+Their checksums take 2 KiB, and a million keys in 64 partitions give 61 keys per leaf.
 """
 DIGEST_BYTES = 8
 RowPosition = tuple[int, bytes]
-"""The position of a row in hash order, as (hash of the key, key)."""
+"""The sort key of a row when rows are listed by key hash, as (hash of the key, key)."""
 ROWS_PER_PAGE = 4_096
 """The number of rows read at a time when a range of the key space is scanned, which bounds the memory used."""
 MASK = (1 << 64) - 1
-"""Keeps the sums in the hash trees to 64 bits."""
+"""A bit mask that truncates the checksums in the hash trees to 64 bits."""
 _empty = blake2b(digest_size=DIGEST_BYTES)
 """An empty hash object. Copying it is faster than creating a new one."""
 
@@ -62,17 +64,17 @@ class HashTrees:
     """The Merkle trees of all partitions, kept in memory at 8 bytes per leaf."""
 
     def __init__(self, partitions: int, sums: Mapping[int, int]) -> None:
-        """Create the trees from the leaf sums stored on disk, by leaf number. A missing leaf is empty."""
+        """Create the hash trees from the leaf checksums stored on disk, by leaf number. A missing leaf is empty."""
         self.partitions = partitions
         self._leaf_count = partitions * LEAVES
         self._sums = array("Q", bytes(8 * self._leaf_count))
         self._roots: dict[int, int] = {}
-        """The cached root of each partition that has not changed since its root was last computed."""
+        """The cached root checksum of each partition's hash tree. A write to the partition removes its entry."""
         for leaf, total in sums.items():
             self._sums[leaf] = total
 
     def leaf_of(self, key: bytes) -> int:
-        """Return the number of the leaf that contains the key. The leaf's partition is leaf // LEAVES."""
+        """Return the number of the hash tree leaf that contains the key. The leaf's partition is leaf // LEAVES."""
         return hash_of(key) * self._leaf_count >> HASH_BITS
 
     def partition_of(self, key: bytes) -> int:
@@ -80,9 +82,10 @@ class HashTrees:
         return partition_of(key, self.partitions)
 
     def replace_digest(self, position: int, before: int, after: int) -> tuple[int, int]:
-        """Replace the digest of the key whose hash is `position`, and return its leaf and the leaf's new sum.
+        """Update the hash tree for a changed key, and return the number and the new checksum of the key's leaf.
 
-        A digest of 0 stands for no record.
+        `position` is the key's hash. `before` and `after` are the digests of the old and the new record, or 0 for no
+        record.
         """
         leaf = position * self._leaf_count >> HASH_BITS
         total = self._sums[leaf] = (self._sums[leaf] + after - before) & MASK
@@ -91,7 +94,9 @@ class HashTrees:
         return leaf, total
 
     def replace_digests(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
-        """Apply many (key hash, old digest, new digest) changes, and return the new sum of each affected leaf."""
+        """Update the hash tree for many (key hash, old digest, new digest) changes. Return each affected leaf's new
+        checksum.
+        """
         sums = self._sums
         leaf_count = self._leaf_count
         totals = {}
@@ -104,9 +109,10 @@ class HashTrees:
         return totals
 
     async def rebuild(self, engine: StorageEngine) -> dict[int, int]:
-        """Recompute all leaves from the rows on disk, and return the sums that are not 0 for the caller to store.
+        """Recompute all hash tree leaves from the rows on disk, and return the non-zero checksums for the caller to
+        store.
 
-        This is needed when the stored sums are lost. Nothing may be written meanwhile, so it runs before the node
+        This is needed when the stored checksums are lost. Nothing may be written meanwhile, so it runs before the node
         serves requests.
         """
         self._sums = array("Q", bytes(8 * self._leaf_count))
@@ -118,7 +124,7 @@ class HashTrees:
         return {leaf: total for leaf, total in enumerate(self._sums) if total}
 
     def root(self, partition: int) -> int:
-        """Return the sum of all leaves of a partition. It is computed on demand, not on every write."""
+        """Return the root checksum of a partition's hash tree, the sum of its leaves. It is computed on demand."""
         root = self._roots.get(partition)
         if root is None:
             root = sum(self._sums[partition * LEAVES : (partition + 1) * LEAVES]) & MASK
@@ -126,21 +132,21 @@ class HashTrees:
         return root
 
     def sum_of(self, leaf: int) -> int:
-        """Return the sum of the digests in one leaf."""
+        """Return the checksum of one hash tree leaf, which is the sum of the digests of its records."""
         return self._sums[leaf]
 
     def set_sum(self, leaf: int, total: int) -> tuple[int, int]:
-        """Overwrite a leaf with a recomputed sum, and return (leaf, sum) for the caller to store."""
+        """Overwrite the checksum of a hash tree leaf, and return (leaf, checksum) for the caller to store."""
         self._sums[leaf] = total = total & MASK
         self._roots.pop(leaf // LEAVES, None)
         return leaf, total
 
     def leaf_sums(self, partition: int) -> list[int]:
-        """Return the sums of a partition's leaves, in order."""
+        """Return the checksums of all leaves in a partition's hash tree, in order."""
         return list(self._sums[partition * LEAVES : (partition + 1) * LEAVES])
 
     def leaves_of(self, partition: int) -> range:
-        """Return the numbers of a partition's leaves."""
+        """Return the numbers of the leaves in a partition's hash tree."""
         return range(partition * LEAVES, (partition + 1) * LEAVES)
 
     def partition_bounds(self, partition: int) -> tuple[int, int]:
@@ -148,12 +154,12 @@ class HashTrees:
         return hash_range_of(partition, self.partitions)
 
     def leaf_bounds(self, leaf: int) -> tuple[int, int]:
-        """Return the range of key hashes that a leaf covers, as (inclusive start, exclusive end)."""
+        """Return the range of key hashes that a hash tree leaf covers, as (inclusive start, exclusive end)."""
         return hash_range_of(leaf, self._leaf_count)
 
 
 def position_of(row: RowSummary) -> RowPosition:
-    """Return the position of a row in hash order."""
+    """Return (hash of the key, key), by which rows are sorted when they are listed by key hash."""
     return hash_of(row.key), row.key
 
 

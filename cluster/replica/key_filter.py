@@ -18,10 +18,10 @@ from kvstore.storage.keyspace import HASH_BITS, hash_of
 
 SLICE_BITS = 24
 KEYS_PER_STEP = 4_096
-"""The number of keys read at a time to fill the key filter. Each step blocks the event loop for a millisecond or two.
+"""The number of keys read at a time to fill the Bloom filter. Each read blocks the event loop for a millisecond or two.
 """
 PAUSE_S = 0.01
-"""The pause between two steps of filling the key filter, which leaves time for requests."""
+"""The pause between two batches of keys while the Bloom filter is filled from disk, which leaves time for requests."""
 _BYTE_SHIFT = HASH_BITS - SLICE_BITS + 3
 _BIT_SHIFT = HASH_BITS - SLICE_BITS
 log = structlog.get_logger()
@@ -33,10 +33,10 @@ class KeyFilter:
     def __init__(self) -> None:
         self._bits = bytearray(1 << SLICE_BITS - 3)
         self.is_complete = False
-        """True once all keys on disk have been added. Until then, no key is reported as new."""
+        """True once all keys on disk have been added to the Bloom filter. Until then, any key may exist."""
 
     def add(self, position: int) -> None:
-        """Add the key whose hash (keyspace.hash_of) is `position` to the filter."""
+        """Add a key to the Bloom filter. `position` is the key's hash (keyspace.hash_of)."""
         self._bits[position >> _BYTE_SHIFT] |= 1 << (position >> _BIT_SHIFT & 7)
 
     def is_new(self, key: bytes) -> bool:

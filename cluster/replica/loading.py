@@ -37,7 +37,9 @@ class RecordLoader:
         tasks: Tasks,
         handle: Callable[[ReplicaRequest, Respond, int], None],
     ) -> None:
-        """Create the loader. `handle(request, respond, token)` processes a request once its key is cached."""
+        """Create the loader. `handle` is called to process a request once the request's key has been read into the
+        cache.
+        """
         self._engine = engine
         self._states = states
         self._tasks = tasks

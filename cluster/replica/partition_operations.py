@@ -1,4 +1,6 @@
-"""Replica operations on a whole partition: raising its promise or GC watermark, purging it, and dropping it."""
+"""Replica operations on a whole partition: promising a ballot for all its keys, purging its tombstones, and deleting
+it.
+"""
 
 from __future__ import annotations
 
@@ -31,17 +33,20 @@ class PartitionOperations:
         self._watermarks = states.watermarks
 
     def raise_promise(self, partition: int, ballot: int) -> int:
-        """Promise a ballot for every key of the partition. Return the ticket of the commit that makes this durable."""
+        """Make a Paxos promise for every key of the partition. Return the number of the disk commit that stores the
+        promise.
+        """
         self._clock.absorb(ballot)
         ticket = self._commits.set_metadata(*self._watermarks.raise_promise(partition, ballot))
         self._states.apply_watermarks(partition, ticket)
         return ticket
 
     def raise_watermark(self, partition: int, watermark: int) -> int:
-        """Raise the partition's GC watermark. Return the ticket of the commit that makes this durable.
+        """Raise the partition's GC watermark, the ballot at which keys without a record count as deleted.
 
-        The watermark applies only to keys that have no record here. This method deletes nothing, because a tombstone
-        carries more information than the watermark does.
+        Return the number of the disk commit that stores the watermark.
+
+        This method deletes nothing, because a tombstone carries more information than the watermark does.
         """
         ticket = self._commits.set_metadata(*self._watermarks.raise_watermark(partition, watermark))
         self._states.apply_watermarks(partition, ticket, absent_only=True)
@@ -80,10 +85,10 @@ class PartitionOperations:
         return len(rows)
 
     async def purge(self, partition: int, watermark: int, expired_before_ms: int) -> tuple[int, int]:
-        """Raise the partition's GC watermark, and permanently delete the tombstones and expired rows that it covers.
+        """Permanently delete the partition's tombstones and expired rows up to the ballot `watermark`.
 
-        The watermark is on disk before the first row is deleted. A row that is in use is left for the next purge.
-        Return the number of deleted rows and the ticket of the last commit, which is already durable.
+        That ballot is first stored on disk as the partition's GC watermark. A row that is in use is left for the next
+        purge. Return the number of deleted rows and the number of the last disk commit, which has already finished.
         """
         if partition in self._states.purging:
             return 0, self._commits.committed
@@ -111,7 +116,9 @@ class PartitionOperations:
     def _is_droppable(
         self, key: bytes, found: ReplicaState | CorruptState, watermark: int, touched: set[bytes]
     ) -> bool:
-        """Return True if the key's row is covered by the watermark, unchanged since it was read, and not in use."""
+        """Return True if a row may be purged: its ballots are at most `watermark`, and it is neither changed nor in
+        use.
+        """
         if isinstance(found, CorruptState) or key in touched or key in self._loader or key in self._states.corrupt:
             return False
         if found.record is not None and found.record.fences:
@@ -129,7 +136,7 @@ class PartitionOperations:
         return absent
 
     def _evict_absent(self, states: Mapping[bytes, ReplicaState]) -> None:
-        """Evict the cache entries that _drop() created, now that the deletions are on disk."""
+        """Evict the placeholder cache entries of purged keys, now that the deletions are on disk."""
         for key, absent in states.items():
             entry = self._states.cache.get(key)
             if entry is not None and entry.state is absent:

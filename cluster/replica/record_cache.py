@@ -18,22 +18,24 @@ from kvstore.storage.record import ReplicaState
 ENTRY_OVERHEAD_BYTES = 720
 """The memory that Python needs for one cached key apart from its data, as measured with a million entries."""
 SKIPPED_MAX = 8
-"""The most recently used entries that cache eviction skips in a row before it evicts one anyway.
+"""Cache eviction skips at most this many recently used entries in a row, and then evicts one anyway.
 
-Without this limit, a cache in which every entry is in use would need a full pass to find that out. It is also the
-number of uncommitted entries at which an eviction pass stops. That number is above one, so that a key that is written
-constantly does not block the eviction of all others.
+Without this limit, a cache in which every entry is in use would need a full pass to find that out.
+
+An eviction pass also stops after it has met this many entries that are not on disk yet. The number is above one, so
+that a key that is written constantly does not block the eviction of all others.
 """
 STALE_KEYS_MAX = 1_024
-"""The eviction queue is rebuilt when its removed keys outnumber its cached keys by more than this."""
+"""The cache's eviction queue is rebuilt when its stale keys outnumber the cached keys by more than this."""
 REQUEST_BYTES = 200
-"""The memory of one entry of a request log, and of the log itself."""
+"""The approximate memory for one entry in a key's log of recent idempotent writes. The log itself counts as one more.
+"""
 FENCE_BYTES = 200
 """The approximate memory for one fencing token in a record: the lock name, the number and the dictionary slot."""
 
 
 class CacheEntry:
-    """The cached state of one key, with the ticket of the commit that stores it (0 if it was loaded from disk)."""
+    """The cached state of one key, with the number of the disk commit that stores it (0 if it was loaded from disk)."""
 
     __slots__ = ("digest", "is_used", "position", "size", "state", "ticket")
 
@@ -73,7 +75,7 @@ class RecordCache:
         return entry
 
     def put(self, key: bytes, state: ReplicaState, ticket: int) -> None:
-        """Cache a key's state. `ticket` identifies the commit that will store the state."""
+        """Cache a key's state. `ticket` is the number of the disk commit that will store the state."""
         entry = self._entries.get(key)
         if entry is None:
             size = _size(key, state)
@@ -89,7 +91,7 @@ class RecordCache:
     def replace(
         self, key: bytes, entry: CacheEntry, state: ReplicaState, ticket: int, digest: int | None = None
     ) -> bool:
-        """Update an entry that get() has just returned. Return True if the cache is now over its memory limit.
+        """Update a cache entry that get() has just returned. Return True if the cache is now over its memory limit.
 
         `digest` is the digest of the new record, if the caller knows it.
         """
@@ -103,7 +105,7 @@ class RecordCache:
         return self.size_bytes > self._bytes_max
 
     def update_sizes(self, entries: Iterable[tuple[bytes, CacheEntry]]) -> bool:
-        """Recompute the sizes of entries whose states were replaced. Return True if the cache is now over its limit."""
+        """Recompute the memory use of changed cache entries. Return True if the cache is now over its limit."""
         for key, entry in entries:
             size = ENTRY_OVERHEAD_BYTES + len(key)  # This is _size(), inlined for speed.
             record = entry.state.record
@@ -132,7 +134,10 @@ class RecordCache:
         return list(self._entries.items())
 
     def shrink(self, committed: int) -> None:
-        """Evict entries until the cache is within its limit. Entries with a ticket above `committed` stay."""
+        """Evict entries until the cache is within its memory limit, but keep those that are not on disk yet.
+
+        `committed` is the number of the last disk commit that has finished.
+        """
         entries = self._entries
         hand = self._clock_queue
         skipped = 0

@@ -73,7 +73,11 @@ class Replica:
         health: NodeHealth,
         on_displaced: Callable[[bytes, Record], None],
     ) -> None:
-        """Create the replica. `on_displaced(key, record)` is called for each displaced weak write once it is stored."""
+        """Create the replica.
+
+        `on_displaced(key, record)` is called after an overwritten weak write has been saved on disk to be proposed
+        again.
+        """
         self._health = health
         self._engine = engine
         self._commits = commits
@@ -81,17 +85,17 @@ class Replica:
         self._trees = trees
         self._acceptor = Acceptor()
         self.barriers = Barriers()
-        """The barriers of the partitions whose GC watermark is being raised."""
+        """The barriers that guard old records against late writes while tombstones are garbage-collected."""
         self.states = KeyStates(commits, trees, watermarks, cache_bytes_max, on_displaced)
         self._cache = self.states.cache
         self._loader = RecordLoader(engine, self.states, tasks, self.handle)
         self.weak_accepts = [0] * trees.partitions
-        """The number of accepts of weak writes that this replica has received, by partition."""
+        """For each partition, the number of writes at a weak consistency level that this replica has received."""
         self.partitions = PartitionOperations(engine, clock, self.states, self._loader)
         self.restorer = StateRestorer(engine, tasks, self.states, self._loader, self.barriers, self._acceptor)
 
     def handle(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
-        """Process a read, prepare or accept. The reply is sent once the state that it reports is on disk."""
+        """Process a read, or a Paxos prepare or accept. The reply is sent once the state that it reports is on disk."""
         if self._health.flags:
             reason = self._rejection_reason(request)
             if reason is not None:
@@ -107,11 +111,11 @@ class Replica:
             self._reply(entry.ticket, respond, token, reply)
 
     def handle_accepts(self, batch: AcceptMany, respond: Respond, token: int) -> None:
-        """Process a batch of accepts, and send one reply when all granted accepts are on disk.
+        """Process a batch of Paxos accept requests, and send one reply when all granted ones are on disk.
 
-        The reply lists every accept that was not granted, for whatever reason, as skipped. If the cache cannot hold all
-        keys at once, the remaining accepts are reported as skipped but are still processed one by one, so that this
-        replica gets them even if they are never sent again.
+        The reply lists every request that was not granted, for whatever reason, as skipped. If the cache cannot hold
+        all keys at once, the requests that do not fit are also listed as skipped. They are still processed one by one
+        afterwards, so that this replica gets those writes even if they are never sent again.
         """
         self._accept_all(enumerate(batch.accepts), AcceptedMany([], []), 0, respond, token)
 
@@ -124,7 +128,9 @@ class Replica:
         token: int,
         are_loaded: bool = False,
     ) -> None:
-        """Process some accepts of a batch. Load the uncached keys and call this method again for them, then reply.
+        """Process Paxos accept requests from one batch, and then reply.
+
+        Requests for uncached keys are processed by a second call of this method, after the keys have been loaded.
 
         Args:
             accepts: The accepts to process, each with its index in the batch.
@@ -184,10 +190,10 @@ class Replica:
         self._reply(last_ticket, respond, token, result)
 
     def handle_prepares(self, batch: PrepareMany, respond: Respond, token: int) -> None:
-        """Process a batch of prepares once their keys are cached, and send one reply when all promises are on disk.
+        """Process a batch of Paxos prepare requests, and send one reply when all promises are on disk.
 
-        The reply lists as skipped the prepares that were rejected, and those whose key has a record that the proposer
-        must examine before it writes.
+        Uncached keys are loaded first. The reply lists a request as skipped if it was rejected, or if its key has a
+        record that the proposer must examine before it writes.
         """
         missing = [prepare.key for prepare in batch.prepares if self._cache.get(prepare.key) is None]
         self._loader.load_keys(missing, partial(self._promise_all, batch, respond, token))
@@ -231,7 +237,8 @@ class Replica:
     def _rejection_reason(self, request: ReplicaRequest) -> str | None:
         """Return why this node's health keeps it from serving the request, or None if it can serve it.
 
-        A promise needs almost no disk space. Whether an accept needs any depends on the cached record that it replaces.
+        A Paxos prepare needs almost no disk space. Whether an accept needs any depends on the cached record that it
+        replaces.
         """
         needs_no_space = type(request) is Prepare
         if type(request) is Accept:
@@ -272,7 +279,9 @@ class Replica:
         return entry.state if entry is not None and entry.ticket <= self._commits.committed else None
 
     def _decide(self, request: Prepare | Accept, entry: CacheEntry) -> PeerReply:
-        """Apply a prepare or accept, and return the reply. The reply must wait for the commit of `entry.ticket`."""
+        """Apply a Paxos prepare or accept, and return the reply. The caller may send it once commit `entry.ticket` is
+        on disk.
+        """
         state = entry.state
         highest = max(request.record.ballot, request.next_ballot) if type(request) is Accept else request.ballot  # type: ignore[union-attr]
         if highest >= self._clock.credible_max:
@@ -290,9 +299,11 @@ class Replica:
         return decision.reply
 
     def _accept_with_barriers(self, state: ReplicaState, request: Accept) -> AcceptorDecision:
-        """Decide an accept while a GC watermark is being raised.
+        """Decide a Paxos accept request while tombstone garbage collection guards old records against late writes.
 
-        A committed barrier rejects an accept at or below its ballot. An open barrier is broken by such an accept.
+        A write is late if its ballot is at or below the ballot up to which tombstones are about to be purged. If the
+        purge is already confirmed, a late write is rejected. Otherwise the write is processed as usual, and prevents
+        the purge if it changes the record.
         """
         partition = self._trees.partition_of(request.key)
         ballot = request.record.ballot
@@ -339,7 +350,7 @@ class Replica:
 
 
 def _discard_reply(token: int, reply: PeerReply) -> None:
-    """Ignore the reply to an accept that has already been reported to its sender as skipped."""
+    """Ignore the result of a Paxos accept request that has already been reported to its sender as skipped."""
 
 
 def _read_reply(record: Record | None, value: bool) -> RecordReply:

@@ -20,7 +20,7 @@ from kvstore.storage.engine import CorruptState, StorageEngine
 from kvstore.storage.record import Record, ReplicaState
 
 LEAF_ATTEMPTS = 20
-"""How often rebuilding a hash tree leaf is tried before it gives up because writes keep changing the leaf."""
+"""The most attempts to recompute the checksum of a hash tree leaf while concurrent writes keep changing the leaf."""
 _EMPTY_STATE = ReplicaState()
 
 
@@ -51,7 +51,7 @@ class StateRestorer:
         """A counter that increases whenever recovery adds or removes rows."""
 
     async def restore(self, records: Mapping[bytes, Record | None], promised: int) -> int:
-        """Store the records that the other replicas have chosen. Return the ticket of the commit that stores them.
+        """Store records that were recovered from other replicas. Return the number of the disk commit that stores them.
 
         A record of None means that no other replica holds the key. `promised` must be higher than any ballot that this
         replica can have promised for these keys.
@@ -77,13 +77,19 @@ class StateRestorer:
         return ticket
 
     def _restored(self, key: bytes) -> None:
-        """Mark a corrupt key as repaired, and rebuild its hash tree leaf, because the lost row's digest is unknown."""
+        """Mark a corrupt key as repaired, and recompute the checksum of its hash tree leaf from the rows on disk.
+
+        The checksum cannot be updated incrementally, because the digest of the corrupt row is unknown.
+        """
         self._states.corrupt.pop(key, None)
         self.repaired_count += 1
         self._tasks.spawn(self.rebuild_leaf(self._trees.leaf_of(key)), "rebuild a leaf")
 
     async def forget(self, keys: Iterable[bytes]) -> None:
-        """Delete keys of a recovering partition that are below its GC watermark and that no other replica holds."""
+        """During recovery, delete keys that the other replicas have already purged.
+
+        These keys are below the partition's GC watermark, and no other replica holds them.
+        """
         for key, state in (await self._engine.load(list(keys))).items():
             if not isinstance(state, CorruptState):
                 self._loader.invalidate(key)

@@ -17,7 +17,7 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
-"""A change to one key, as (key, cache entry, previous record, the acceptor's decision)."""
+"""A change to one key, as (key, cache entry, previous record, the Paxos acceptor's decision)."""
 
 BULK_KEYS_MIN = 6
 """The number of keys that one message must change before the bulk path of write_all() is faster than single writes."""
@@ -34,7 +34,11 @@ class KeyStates:
         cache_bytes_max: int,
         on_displaced: Callable[[bytes, Record], None],
     ) -> None:
-        """Set up the cache. `on_displaced(key, record)` is called for each displaced weak write once it is stored."""
+        """Set up the cache.
+
+        `on_displaced(key, record)` is called after an overwritten weak write has been saved on disk to be proposed
+        again.
+        """
         self.commits = commits
         self.trees = trees
         self.watermarks = watermarks
@@ -43,10 +47,13 @@ class KeyStates:
         self.corrupt: dict[bytes, str] = {}
         """The keys whose checksum did not match, each with an error message. The replica rejects requests for them."""
         self.purging: dict[int, set[bytes]] = {}
-        """For each partition that is being purged, the keys that have changed since the purge began."""
+        """For each partition whose tombstones are being purged, the keys that have changed since the purge began."""
         self._watermarks_ticket = 0
         self.on_accepted: Callable[[bytes, Record | None, Record, int], None] = lambda *_: None
-        """Receives the key, old record, new record and commit ticket of each accepted write, but not of recovery."""
+        """Is called for each write that this replica accepts, except for records that recovery restores.
+
+        The arguments are the key, the old record, the new record and the number of the disk commit that stores it.
+        """
         self.preimage_hooks: list[Callable[[bytes, Record | None], None]] = []
         """One callback for each open snapshot. It receives each key that changes, and the key's previous record."""
 
@@ -55,10 +62,11 @@ class KeyStates:
         self.on_accepted = on_accepted
 
     def write(self, key: bytes, entry: CacheEntry | None, before: Record | None, decision: AcceptorDecision) -> int:
-        """Apply an acceptor's decision to the cache and to the next commit, and return that commit's ticket.
+        """Apply a Paxos acceptor's decision to the cache, queue it for the next disk commit, and return that commit's
+        number.
 
-        The hash tree is updated for the record's ballot and for its fencing tokens, which can change under the same
-        ballot. `entry` is the key's cache entry, which must hold the record `before`, or None if the caller has no
+        The hash tree is updated too. It covers the record's ballot and its fencing tokens, which can change under the
+        same ballot. `entry` is the key's cache entry, which must hold the record `before`, or None if the caller has no
         entry.
         """
         if self.purging:
@@ -86,11 +94,11 @@ class KeyStates:
         return ticket
 
     def write_all(self, changed: list[StateChange]) -> None:
-        """Apply all changes of one message, like write() but with each step done for all keys at once.
+        """Apply the key changes of one peer message to the cache, the hash tree and the next disk commit, all at once.
 
-        A call per key would cost more than the work itself, and three replicas do that work for each put. The caller
-        has already given each entry its new state and the ticket of the next commit, which protects the entry from
-        eviction.
+        Calling write() for each key would cost more than the work itself, and three replicas do that work for each put.
+        The caller has already set the new state and the number of the next commit in each cache entry, which protects
+        the entry from eviction.
         """
         is_bulk = len(changed) >= BULK_KEYS_MIN and not self.purging and not self.preimage_hooks
         if not is_bulk or any(decision.displaced is not None for *_, decision in changed):
@@ -113,7 +121,9 @@ class KeyStates:
             self.shrink()
 
     def store_displaced(self, key: bytes, record: Record, on_durable: Callable[[], None]) -> None:
-        """Store an unapplied weak write as a displaced write, and call `on_durable` once it is on disk."""
+        """Save a weak write that was not applied, so that it can be proposed again. Call `on_durable` once it is on
+        disk.
+        """
         self.commits.on_durable(self._write_displaced(key, record), on_durable)
 
     def _write_displaced(self, key: bytes, record: Record) -> int:
@@ -122,7 +132,7 @@ class KeyStates:
         return ticket
 
     def drop(self, key: bytes, record: Record | None) -> int:
-        """Delete the key's row, which holds `record`, in the next commit, and return that commit's ticket.
+        """Delete the key's row, which holds `record`, in the next disk commit, and return that commit's number.
 
         The caller must update the cache.
         """
@@ -131,15 +141,18 @@ class KeyStates:
         return self.commits.drop(key)
 
     def cache_loaded(self, key: bytes, found: ReplicaState) -> None:
-        """Cache a state that was read from disk, after applying the partition's watermarks to it."""
+        """Cache a key's state that was read from disk, after applying its partition's GC watermark and Paxos promise to
+        it.
+        """
         updated = self.watermarks.apply(key, found)
         self.cache.put(key, updated, 0 if updated is found else self._watermarks_ticket)
 
     def apply_watermarks(self, partition: int, ticket: int, *, absent_only: bool = False) -> None:
-        """Apply a partition's raised GC watermark or promise to its cached keys. `ticket` is the commit that stores it.
+        """Update a partition's cached keys after its tombstone GC watermark or its partition-wide Paxos promise was
+        raised.
 
-        With `absent_only`, keys that have a record are skipped. Keys that are loaded later are updated by
-        cache_loaded().
+        `ticket` is the number of the disk commit that stores the new value. With `absent_only`, keys that have a record
+        are skipped. Keys that are loaded later are updated by cache_loaded().
         """
         self._watermarks_ticket = ticket
         for key, entry in self.cache.entries():

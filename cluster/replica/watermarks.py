@@ -20,18 +20,24 @@ _PROMISE_PREFIX = "promise/"
 
 
 class PartitionWatermarks:
-    """Holds the GC watermark and the partition-wide promise of each of this node's partitions."""
+    """Holds two ballots for each of this node's partitions: its GC watermark, and a Paxos promise for all its keys.
+
+    The GC watermark is the ballot up to which tombstones may be purged.
+    """
 
     def __init__(self, partition_of: Callable[[bytes], int], metadata: Mapping[str, bytes]) -> None:
-        """Load the watermarks and promises from the node metadata that is stored on disk."""
+        """Load each partition's tombstone GC watermark and partition-wide Paxos promise from the node metadata."""
         self._partition_of = partition_of
         self.gc_watermarks = _read_ballots(metadata, _WATERMARK_PREFIX)
-        """The GC watermark of each partition that has one."""
+        """For each partition that has one, the GC watermark: the ballot up to which tombstones may be purged."""
         self.promises = _read_ballots(metadata, _PROMISE_PREFIX)
-        """The partition-wide promise of each partition that has one."""
+        """For each partition that has one, the ballot of a Paxos promise that covers all keys of the partition."""
 
     def apply(self, key: bytes, state: ReplicaState) -> ReplicaState:
-        """Return the key's state with its partition's watermark and promise applied, or `state` if unchanged."""
+        """Return the key's state with its partition's tombstone GC watermark and partition-wide Paxos promise applied.
+
+        If neither changes anything, return `state` itself.
+        """
         if not self.gc_watermarks and not self.promises:
             return state
         partition = self._partition_of(key)
@@ -45,12 +51,14 @@ class PartitionWatermarks:
         return ReplicaState(promised, state.record, watermark)
 
     def raise_watermark(self, partition: int, ballot: int) -> tuple[str, bytes]:
-        """Raise a partition's GC watermark, and return the metadata entry that the caller must commit."""
+        """Raise the ballot up to which a partition's tombstones may be purged. Return the metadata entry for the caller
+        to store.
+        """
         self.gc_watermarks[partition] = max(ballot, self.gc_watermarks.get(partition, NONE))
         return _WATERMARK_PREFIX + str(partition), str(self.gc_watermarks[partition]).encode()
 
     def raise_promise(self, partition: int, ballot: int) -> tuple[str, bytes]:
-        """Raise a partition's promise, and return the metadata entry that the caller must commit before it replies."""
+        """Raise the Paxos promise for all keys of a partition. Return the metadata entry to store before replying."""
         self.promises[partition] = max(ballot, self.promises.get(partition, NONE))
         return _PROMISE_PREFIX + str(partition), str(self.promises[partition]).encode()
 

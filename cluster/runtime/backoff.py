@@ -14,11 +14,11 @@ class BackoffSchedule(NamedTuple):
     """The schedule of delays of a retry loop. A schedule has no state: each loop keeps its current delay itself."""
 
     first_s: float
-    """The delay with which a loop starts, before jitter is applied."""
+    """The first delay of a retry loop, before jitter is applied."""
     max_s: float
-    """The delay stops doubling at this value. Jitter is applied afterwards."""
+    """The retry delay stops doubling at this value. Jitter is applied afterwards."""
     jitter: tuple[float, float] = (1.0, 1.0)
-    """The lowest and the highest random factor by which a delay is multiplied."""
+    """The lowest and the highest random factor by which a retry delay is multiplied."""
 
     def next_delay_s(self, delay_s: float) -> float:
         """Return the delay that follows `delay_s`: twice as long, up to the maximum."""

@@ -24,17 +24,19 @@ from kvstore.storage.ballot import COUNTER_BITS, COUNTERS_MAX, EPOCH_MS, NODE_ID
 BALLOT_MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 
 CLOSED_MS = 1 << 62
-"""The value of the requested ceiling after close(). It is so high that no further ceiling is ever requested."""
+"""A huge timestamp that marks the ballot clock as closed, so that it never writes another upper bound to disk."""
 AHEAD_MS_MAX = 366 * 86_400_000
 """Ballots more than a year in the future are rejected, so that a wrong clock cannot use up the range of ballots."""
 RESERVE_MS = 3_000
-"""How far ahead of the latest ballot the ceiling is set. After a crash, a node's ballots are at most this far in the
-future. While ballots are being generated, the ceiling is written to disk twice per this interval.
+"""How far ahead of the latest ballot a node sets the upper bound for its ballots that it stores on disk.
+
+A node restarts from that bound, so after a crash its ballots are at most this far in the future. While ballots are
+being generated, the bound is written twice in each such interval.
 """
 
 
 def ballot_below(ballot: int, steps: int) -> int:
-    """Return the ballot that is `steps` below `ballot`, out of those that next_ballot(reserved=...) set aside."""
+    """Return the ballot that is `steps` below `ballot`, among the extra ones that next_ballot() has reserved."""
     return ballot - (steps << NODE_ID_BITS)
 
 
@@ -44,7 +46,9 @@ class BallotClock:
     def __init__(
         self, clock: Clock, node_id: int, ceiling_ms: int, reserve: Callable[[int, Callable[[], None]], None]
     ) -> None:
-        """Create the clock.
+        """Create the ballot clock.
+
+        The ceiling is an upper bound for this node's ballots, from which the clock continues after a restart.
 
         Args:
             clock: The source of wall time and monotonic time.
@@ -75,7 +79,7 @@ class BallotClock:
         return (self.now_ms() + AHEAD_MS_MAX - EPOCH_MS) << BALLOT_MS_SHIFT
 
     def next_ballot(self, above: int = NONE, reserved: int = 0) -> int:
-        """Return a new ballot that is higher than `above` and than every ballot generated or absorbed so far.
+        """Return a new ballot that is higher than `above` and than every ballot that this clock has generated or seen.
 
         `reserved` sets aside that many additional new ballots directly below the returned one. The caller gets them
         with ballot_below().
@@ -85,13 +89,15 @@ class BallotClock:
         return (self._last << NODE_ID_BITS) | self._node_id
 
     def next_ballots(self, count: int) -> range:
-        """Return `count` new ballots in ascending order, all higher than every ballot generated or absorbed so far."""
+        """Return `count` new ballots in ascending order, all higher than every ballot that this clock has generated or
+        seen.
+        """
         last = self.next_ballot(reserved=count - 1)
         return range(ballot_below(last, count - 1), last + 1, 1 << NODE_ID_BITS)
 
     @property
     def highest(self) -> int:
-        """Return an upper bound for all ballots that this clock has generated or absorbed."""
+        """Return an upper bound for all ballots that this clock has generated or has seen from other nodes."""
         return (self._last << NODE_ID_BITS) | (NODE_IDS_MAX - 1)
 
     def latest_ms(self) -> int:
@@ -112,9 +118,9 @@ class BallotClock:
         return (latest_ms - EPOCH_MS) << BALLOT_MS_SHIFT
 
     def check_durable(self) -> bool:
-        """Return True if the ceiling on disk is above every ballot generated so far.
+        """Return True if the upper bound for ballots that is stored on disk is above every ballot generated so far.
 
-        Also start to write the next ceiling if the current one is about to be reached.
+        Also start to write a higher bound if the ballots are about to reach the current one.
         """
         last_ms = (self._last >> COUNTER_BITS) + EPOCH_MS
         if last_ms + RESERVE_MS // 2 >= self._requested_ms:
@@ -122,7 +128,10 @@ class BallotClock:
         return last_ms < self._ceiling_ms
 
     def when_durable(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the ceiling on disk covers all ballots generated so far, so that they may be sent."""
+        """Call `callback` once the ballots generated so far may be sent to other nodes.
+
+        They may be sent when an upper bound for them is on disk, so that a restart cannot generate them again.
+        """
         if self.check_durable():
             callback()
         else:
@@ -143,10 +152,11 @@ class BallotClock:
             call_safely(self.when_durable, callback)
 
     def close(self) -> int:
-        """Stop the clock for a graceful shutdown, and return the lowest ceiling above all ballots generated so far.
+        """Stop the ballot clock for a graceful shutdown, and return a timestamp just above all ballots generated so
+        far.
 
-        The caller writes that ceiling to disk. No higher ballot becomes durable afterwards, so tasks that are still
-        running cannot send one.
+        The caller stores that timestamp, and the clock continues from it after a restart. Tasks that are still running
+        cannot send a higher ballot, because when_durable() never releases one.
         """
         ceiling_ms = (self._last >> COUNTER_BITS) + EPOCH_MS + 1
         self._ceiling_ms = min(self._ceiling_ms, ceiling_ms)
@@ -154,7 +164,8 @@ class BallotClock:
         return ceiling_ms
 
     def sync_with_wall_clock(self, allowed_offset_s: float, *, is_shared: bool = False) -> float:
-        """Set the physical time to the wall clock, unless the wall clock has jumped by more than `allowed_offset_s`.
+        """Synchronise the ballot clock with the wall clock, unless the wall clock has jumped by more than
+        `allowed_offset_s`.
 
         Return the difference between the two in seconds. Pass `is_shared` if the wall clocks of a majority of members
         agree with this node's wall clock; a jump of any size is then followed.

@@ -45,7 +45,7 @@ async def await_with_timer(future: asyncio.Future[Result], first_s: float, on_ti
 
 
 class _RepeatingTimer:
-    """The repeating timer of watched()."""
+    """The repeating timer that await_with_timer() runs while its future is pending."""
 
     def __init__(self, future: asyncio.Future[Any], first_s: float, on_timer: Callable[[], float]) -> None:
         self._future = future

@@ -1,4 +1,4 @@
-"""Pure functions that find which waits delayed a request, and which node caused each delay.
+"""Pure functions that find which waits for peers or disks delayed a request, and which node caused each delay.
 
 A node waits for several things at once but needs only some of them: a slow third replica does not delay a majority. The
 critical path is therefore found by walking backwards from the response. The wait that ended last before the response is
@@ -18,11 +18,11 @@ from kvstore.cluster.link.span_recorder import FORWARD, LONG_WAIT_S, THIS_NODE, 
 from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
 
 SAME_TICK_S = 0.005
-"""Waits that end this close together may have ended in the same event loop iteration, in any order."""
+"""In a trace, waits that end this close together may have ended in the same event loop iteration, in any order."""
 FORWARD_TIMEOUT_S_MIN = 0.25
 """The shortest time after which a coordinator gives up on a write that it has forwarded to a primary."""
 GAP_COVERAGE_MIN = 0.8
-"""The fraction of a gap in the critical path that another wait must cover to count as its cause."""
+"""A wait is blamed for an unexplained period in a request's trace if it covers at least this fraction of the period."""
 SLOW_LINK_FRACTION = 0.25
 """A network link counts as slow if it took at least this fraction of the time spent on the slowest link."""
 
@@ -38,7 +38,7 @@ class TimeShare(msgspec.Struct, frozen=True):
 
 
 def critical_path(waits: Sequence[RecordedWait], keys: TracedKeys, from_s: float, to_s: float) -> set[RecordedWait]:
-    """Return the waits that held up this node's work on `keys` between `from_s` and `to_s`."""
+    """Return the waits for peers or the disk that held up this node's work on `keys` between `from_s` and `to_s`."""
     own = sorted((wait for wait in waits if wait.involves(keys)), key=lambda wait: wait.end_s)
     if keys is None:  # The waits of other requests end all the time, and would hide a primary that timed out.
         unanswered = [wait for wait in own if wait.label == FORWARD and wait.end_s > to_s]
@@ -65,10 +65,10 @@ def critical_path(waits: Sequence[RecordedWait], keys: TracedKeys, from_s: float
 def _explain_gap(
     own: Sequence[RecordedWait], others: Sequence[RecordedWait], from_s: float, to_s: float
 ) -> list[RecordedWait]:
-    """Return the waits that explain a period in which none of the request's own waits ended, or an empty list.
+    """Find the cause of a period in a request's trace in which no reply or disk operation of that request finished.
 
-    The candidates are tried in this order: disk work for other keys that had to finish first, a wait of the request
-    that was abandoned, and a disk that was slow for the whole period.
+    Return the first of these that covers most of the period, or an empty list: disk work for other keys that had to
+    finish first, a wait that the request abandoned, or several slow disk operations in a row.
     """
     before = [[wait] for wait in others if wait.end_s <= to_s]
     slow_disk = [wait for wait in others if wait.overlap_s(from_s, to_s) > LONG_WAIT_S]
@@ -79,7 +79,10 @@ def _explain_gap(
 
 
 def _likeliest_wait(ended: Sequence[RecordedWait], from_s: float) -> RecordedWait:
-    """Guess which wait a request with unknown keys waited for. Among simultaneous waits, prefer a long one."""
+    """Guess which peer reply or disk operation held up a traced request whose keys are unknown.
+
+    Choose the one that finished last. If several finished at about the same time, prefer one that took long.
+    """
     last = ended[-1]
     simultaneous = takewhile(lambda wait: wait.end_s > last.end_s - SAME_TICK_S, reversed(ended))
     return next((wait for wait in simultaneous if from_s <= wait.start_s < wait.end_s - LONG_WAIT_S), last)
@@ -114,7 +117,7 @@ def slowest_node(shares: Sequence[TimeShare], coordinator: str) -> str:
 
 
 def _innermost(parent: TraceSpan, span: TraceSpan, at_ms: float) -> tuple[TraceSpan, TraceSpan]:
-    """Return the deepest awaited span that contains the time `at_ms`, as (its parent, the span)."""
+    """Return the innermost trace span that the request was waiting for at `at_ms`, as (its parent, the span)."""
     children = [child for child in span.spans if child.awaited and child.start_ms <= at_ms < child.end_ms]
     # A stall takes precedence, because a stalled process does not notice that its disk or its peer has finished.
     first = min(children, key=lambda child: (child.cause is not DelayCause.STALL, child.end_ms), default=None)

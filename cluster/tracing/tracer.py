@@ -40,9 +40,10 @@ from kvstore.cluster.tracing.attribution import clip_span, critical_path, shift_
 UNAWAITED_TIMEOUT_S = 1.0
 """The timeout for fetching spans from a peer whose reply the traced request did not wait for."""
 UNFINISHED_WAIT_S = 0.5
-"""How long the tracer waits for unfinished work, so that a slow replica shows even if the request did not need it."""
+"""How long the tracer waits for outstanding replies, so that a trace also shows a slow replica that was not needed."""
 WAITS_MAX = 12
-"""The most waits shown for one node in a trace. The time of the remaining, shorter waits is attributed to that node."""
+"""The most spans that a trace shows for one node. The time of the remaining, shorter ones is attributed to that node.
+"""
 
 
 class Tracer:
@@ -81,7 +82,7 @@ class Tracer:
         return await self._spans(waits, keys, from_s, to_s, FETCH_SPANS_TIMEOUT_S)
 
     async def handle(self, request: FetchSpans, respond: Respond, token: int) -> None:
-        """Reply to a peer that asks for this node's spans for one of the peer's earlier requests."""
+        """Send a peer the trace spans that show how this node spent its time on one of that peer's earlier requests."""
         read_s = self._recorder.request_read_s(request.requester, request.number)
         if read_s is None:
             respond(token, FetchSpansReply(None))
@@ -102,7 +103,9 @@ class Tracer:
         respond(token, FetchSpansReply(shift_span(peer_span, -1000 * read_s)))
 
     def _unread_since_s(self, earliest_s: float, read_s: float) -> float:
-        """Return when a message probably arrived. Time that it lay unread during a stall is not network time."""
+        """Estimate when a peer's message arrived. If this process was stalled, that is earlier than when the message
+        was read.
+        """
         stalls = [
             wait.start_s for wait in self._recorder.waits_between(read_s - LONG_WAIT_S, read_s) if wait.label == STALL
         ]
@@ -150,7 +153,10 @@ class Tracer:
         return TraceSpan(f"{label}: no details", node, role, start_ms, end_ms)
 
     async def _fetch_peer_span(self, wait: RecordedWait, key: bytes | None, budget_s: float) -> TraceSpan | None:
-        """Fetch a peer's span for one wait. Return None if the peer is down, too old, or has discarded the record."""
+        """Ask a peer for the trace span that shows how it spent its time on one request from this node.
+
+        Return None if the peer is down, runs a release without tracing, or no longer remembers the request.
+        """
         transport = self._context.transport
         replied_s = wait.replied_s
         requested_s = self._now_s()

@@ -1,4 +1,4 @@
-"""The log of recent changes in a shared file, which watches read.
+"""The log of recent key changes in the file backend's SQLite file, which watches read.
 
 The first watch creates the log's table. Until then, writes are not logged.
 """
@@ -14,13 +14,13 @@ from msgspec import Struct, msgpack
 from kvstore.storage.record import Record
 
 CHANGES_KEPT = 10_000
-"""The number of recent changes that a shared file keeps for watches."""
+"""The number of recent key changes that the file backend keeps for watches."""
 VALUE_BYTES_MAX = 4 * 1024
 """A value larger than this is left out of the change log, so that it is not written to the file twice."""
 
 
 class FileChange(Struct, frozen=True, array_like=True):
-    """One entry of a shared file's change log: a put, a delete or an expiry."""
+    """One entry in the file backend's log of key changes: a put, a delete or an expiry."""
 
     key: bytes
     kind: Literal["put", "delete", "expire"]
@@ -29,21 +29,23 @@ class FileChange(Struct, frozen=True, array_like=True):
 
 
 ChangeCursor = tuple[int, int]
-"""A position in the change log: the number and the checksum of a change.
+"""A watch's position in the file backend's log of key changes: the number and the checksum of one log entry.
 
 The checksum makes the position invalid in another file, or in this file after it is restored from an older copy.
 """
 
 
 class FileChangeLog:
-    """Reads and appends to a shared file's change log within one transaction."""
+    """Reads and appends to the file backend's log of key changes within one transaction."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._execute = connection.execute
         self.is_enabled = self._execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone() is not None
 
     def enable(self, version: int) -> None:
-        """Create the change log, with a placeholder as its first entry. All later writes are logged."""
+        """Create the log of key changes that watches read, with a placeholder as its first entry. All later writes are
+        logged.
+        """
         self._execute(
             "CREATE TABLE changes (number INTEGER PRIMARY KEY, checksum INTEGER NOT NULL, change BLOB NOT NULL)"
         )
@@ -73,7 +75,9 @@ class FileChangeLog:
         return cursor
 
     def read_after(self, cursor: ChangeCursor, limit: int) -> list[tuple[ChangeCursor, FileChange]] | None:
-        """Return up to `limit` changes after `cursor`, or None if that position is gone or a change is corrupt."""
+        """Return up to `limit` logged key changes after `cursor`, or None if the log no longer has the cursor or is
+        corrupt.
+        """
         rows = self._execute("SELECT * FROM changes WHERE number >= ? ORDER BY number LIMIT ?", (cursor[0], limit + 1))
         first, *others = rows.fetchall() or [()]
         if first[:2] != cursor or any(type(row[2]) is not bytes or crc32(row[2]) != row[1] for row in others):

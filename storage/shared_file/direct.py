@@ -1,4 +1,4 @@
-"""Reads one entry in the caller's thread, without waiting for another process or for a commit.
+"""Reads one key from the SQLite file in the caller's thread, without waiting for another process or for a commit.
 
 A direct read either returns the committed entry or raises DirectReadDeclined. The caller then uses an ordinary
 transaction, which waits for locks, recovers from crashes and reports errors. There are two ways to read directly.
@@ -39,10 +39,15 @@ from kvstore.storage.sqlite.pragmas import apply_settings
 from kvstore.storage.sqlite.rows import SqlRow, decode_text
 
 READS_BEFORE_SNAPSHOT = 16
-"""Unlocked reads need a new connection, so they start only after this many reads have found the file unchanged."""
+"""The reader starts to bypass SQLite's file locks only after this many reads have found the file unchanged.
+
+Bypassing the locks needs a new connection, which is not worth opening for a file that changes often.
+"""
 
 CLOCK_TOLERANCE_NS = 1_000_000
-"""Unlocked reads continue if the wall clock is set back by less than this. The file's ctime is at least twice as old.
+"""Reads that bypass SQLite's file locks remain safe if the wall clock is set back by less than this.
+
+Such reads detect a write by the file's change time (ctime), and start only when that time is at least twice this old.
 """
 
 _CLOCK_REALTIME_COARSE = 5
@@ -55,20 +60,24 @@ Stamp = tuple[int, int, int, int]
 
 
 class DirectReadDeclined(Exception):
-    """The entry cannot be read without waiting right now. The caller must read it in an ordinary transaction."""
+    """The key cannot be read from the file without waiting right now. The caller must read it in an ordinary
+    transaction.
+    """
 
 
 class _UnlockedSnapshot(NamedTuple):
-    """A connection without locks, and the conditions under which its results are current."""
+    """A SQLite connection that takes no file locks, with the data needed to check that the file is unchanged."""
 
     connection: sqlite3.Connection
     stamp: Stamp
     clock_offset_min_ns: int
-    """The wall clock minus the monotonic clock falls below this if the wall clock is set back."""
+    """The lowest allowed value of the wall clock minus the monotonic clock. A lower one means that the clock was set
+    back.
+    """
 
 
 class DirectReader:
-    """Reads single entries of a shared file in the calling thread. Threads take turns, each for one SELECT."""
+    """Reads single keys from the SQLite file in the calling thread. Threads take turns, each for one SELECT."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -87,8 +96,8 @@ class DirectReader:
     def entry(self, key: bytes, identity: tuple[int, int] | None, may_queue: bool) -> Record | None:
         """Return a key's verified record, or None if it has no row. Raises DirectReadDeclined.
 
-        `identity` is the device and inode that the path must still have. `may_queue` says whether to wait for another
-        thread's direct read.
+        `identity` is the device and inode that the path must still have. `may_queue` says whether to wait if another
+        thread is using this reader.
         """
         try:
             if not self.guard.acquire(may_queue):  # inside the try block, so that Ctrl-C cannot leave the guard held
@@ -125,7 +134,7 @@ class DirectReader:
         self._snapshot = None
 
     def _read_unlocked(self, key: bytes) -> list[SqlRow] | None:
-        """Return the key's rows from the snapshot, or None if there is no snapshot that is still current."""
+        """Read the key's rows without taking file locks. Return None if that is not set up or the file has changed."""
         if self._snapshot is None:
             return None
         connection, stamp, clock_offset_min_ns = self._snapshot
@@ -158,9 +167,10 @@ class DirectReader:
         return rows
 
     def _clock_offset_if_snapshot_is_due(self, stamp: Stamp) -> int | None:
-        """Return the wall clock minus the monotonic clock if unlocked reads can safely start, and None otherwise.
+        """Check whether reads can safely start to bypass SQLite's file locks.
 
-        They can start once every future write is certain to give the file a different ctime than the one in `stamp`.
+        They can once every future write is certain to give the file a different change time (ctime) than the one in
+        `stamp`. In that case, return the wall clock minus the monotonic clock. Otherwise return None.
         """
         if sys.platform != "linux" or not self._has_reliable_ctime or self._unchanged_reads < READS_BEFORE_SNAPSHOT:
             return None

@@ -58,7 +58,7 @@ class SharedFile:
         forks.register(self)
 
     def read_direct(self, key: bytes, may_queue: bool) -> Record | None:
-        """Read one entry without waiting for a transaction or another process.
+        """Read one key in the calling thread, without waiting for a transaction or another process.
 
         If this raises DirectReadDeclined, use read() instead. `may_queue` says whether to wait for another thread's
         direct read, which an event loop must not do.

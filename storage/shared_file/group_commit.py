@@ -27,7 +27,7 @@ GROUP_S_MAX = 0.05
 
 
 class _QueuedWrite:
-    """One queued write and the outcome of its last run."""
+    """One write that is queued for a group commit, with the result or error of its latest attempt."""
 
     def __init__(self, work: Callable[[WriteTransaction], Any]) -> None:
         self.work = work
@@ -44,7 +44,7 @@ class _QueuedWrite:
 
 
 class WriteQueue:
-    """Queues the writes to a shared file, and commits them in groups on the file's worker thread."""
+    """Queues the writes to the file backend's SQLite file, and commits them in groups on the file's worker thread."""
 
     def __init__(self, file: SharedFile, schedule: Callable[[Callable[[], None]], object]) -> None:
         """Create the queue. `schedule` must run the functions that it receives on one thread, in order."""
@@ -53,7 +53,8 @@ class WriteQueue:
         self._waiting: deque[_QueuedWrite] = deque()
 
     def submit(self, work: Callable[[WriteTransaction], T]) -> Future[T]:
-        """Queue a write. The future gets what SharedFile.write would return or raise for this work alone.
+        """Queue a write for the next group commit. The future gets the result or error that the write would have had
+        alone.
 
         The future can be cancelled until the work starts. The work runs again if its transaction was rolled back
         because of another write.
@@ -68,7 +69,9 @@ class WriteQueue:
         return write.future
 
     def _lead(self, write: _QueuedWrite) -> None:
-        """Run transactions until `write` is done. Usually this takes one, or none if an earlier group included it."""
+        """Commit queued writes until `write` is done. This usually takes one transaction, or none if it is already
+        committed.
+        """
         while self._waiting and (not write.future.done() or self._waiting[0].future.cancelled()):
             if (first := self._take()) is not None:
                 self._commit_group([first])
@@ -88,7 +91,7 @@ class WriteQueue:
                 write.deliver()
 
     def _run_group(self, file: WriteTransaction, group: list[_QueuedWrite]) -> None:
-        """Run the group's first write, then add waiting writes to the group and run them."""
+        """Run the first write of a transaction, and then run the other queued writes in the same transaction."""
         deadline_s = time.monotonic() + GROUP_S_MAX
         first = group[0]
         first.result = first.work(file)  # it needs no savepoint: if it raises, the whole transaction is rolled back
@@ -99,7 +102,7 @@ class WriteQueue:
                 write.result, write.error, write.has_changes = file.in_savepoint(write.work)
 
     def _recover(self, group: list[_QueuedWrite], error: BaseException) -> None:
-        """Give each write of a failed transaction its own outcome.
+        """Decide the outcome of each write after the transaction that the writes shared has failed.
 
         Any one write may have filled the disk or hit a corrupt page, so each is retried alone. After a failed commit, a
         write that changed something may be on disk and must not be retried.

@@ -1,4 +1,4 @@
-"""Pure functions that convert records and registers to and from the rows of a shared file.
+"""Pure functions that convert between the file backend's SQLite rows and its key records and internal records.
 
 Records use the same checksums as in a node's database.
 """
@@ -20,14 +20,14 @@ _ABSENT = -1
 
 
 class RegisterRow(NamedTuple):
-    """The opaque value and metadata of a register, which stores the state of a lock, a vote or an idempotency key."""
+    """The opaque value and metadata of a register: an internal record for a lock, a vote or an idempotency key."""
 
     value: bytes | None = None
     metadata: bytes | None = None
 
 
 class ListedEntry(NamedTuple):
-    """One key in a listing of a shared file. Its record contains the value only if the listing requested values."""
+    """One key in a listing of the file backend. Its record contains the value only if the listing requested values."""
 
     key: bytes
     record: Record
@@ -64,12 +64,12 @@ def decode_listed_entry(row: SqlRow) -> ListedEntry:
 
 
 def register_row(key: bytes, register: RegisterRow) -> SqlRow:
-    """Return the parameters of PUT_REGISTER that store this register."""
+    """Return the SQL parameters that store a register (an internal record, such as the state of a lock)."""
     return key, _register_checksum(key, register), register.metadata, register.value
 
 
 def decode_register_row(row: SqlRow) -> RegisterRow:
-    """Verify and decode a row of the registers table. Raises EntryCorrupt."""
+    """Verify and decode the row of a register (an internal record, such as a lock). Raises EntryCorrupt."""
     key, checksum, metadata, value = row
     register = RegisterRow(value, metadata)
     try:
@@ -88,5 +88,5 @@ def _register_checksum(key: bytes, register: RegisterRow) -> int:
 
 
 def file_checksum(last_version: int) -> int:
-    """Return the checksum that protects the highest version assigned in a shared file."""
+    """Return the checksum that protects the file backend's version counter, the highest version assigned so far."""
     return crc32(_NUMBER.pack(last_version))

@@ -77,7 +77,7 @@ TABLES = (
 )
 
 _HEADER = "key, 0, version, version, 0, content_type, expires_at_ms, fences, value_checksum, checksum, length(value)"
-"""The columns of an entry in the order that state_of() expects, with constants for the promise and the weak flag."""
+"""The SQL columns of a key's row in the order that state_of() expects. Fields that only replicas use are constants."""
 
 SELECT_HEADER = f"SELECT {_HEADER} FROM entries WHERE key = ?"
 SELECT_ENTRY = f"SELECT {_HEADER}, value FROM entries WHERE key = ?"

@@ -26,7 +26,7 @@ from kvstore.storage.shared_file.rows import (
 T = TypeVar("T")
 
 _MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
-"""The position of the timestamp in a version. A shared file's versions are ballots with a counter but no node id."""
+"""The bit offset of the timestamp in a version number. The file backend's versions have a counter but no node id."""
 
 
 class ReadTransaction:
@@ -37,7 +37,7 @@ class ReadTransaction:
 
     @cached_property
     def changes(self) -> FileChangeLog:
-        """The file's log of recent changes, which watches read."""
+        """The file's log of recent key changes, which watches read."""
         return FileChangeLog(self._connection)
 
     def entry(self, key: bytes) -> Record | None:
@@ -84,12 +84,17 @@ class ReadTransaction:
         return [key for (key,) in self._connection.execute(schema.EXPIRED, (now_ms, limit)).fetchall()]
 
     def register(self, key: bytes) -> RegisterRow:
-        """Return the contents of a register, or an empty RegisterRow if it does not exist. Raises EntryCorrupt."""
+        """Return an internal record, such as the state of a lock, or an empty RegisterRow if there is none. Raises
+        EntryCorrupt.
+        """
         row = self._connection.execute(schema.SELECT_REGISTER, (key,)).fetchone()
         return RegisterRow() if row is None else decode_register_row(row)
 
     def registers(self, first: bytes, bound: bytes, limit: int) -> list[tuple[bytes, RegisterRow]]:
-        """Return up to `limit` registers with keys in [first, bound), in byte order. Raises EntryCorrupt."""
+        """Return up to `limit` internal records, such as locks, with keys in [first, bound), in byte order.
+
+        Raises EntryCorrupt.
+        """
         rows = self._connection.execute(schema.SCAN_REGISTERS, (first, bound, limit)).fetchall()
         return [(row[0], decode_register_row(row)) for row in rows]
 
@@ -133,17 +138,17 @@ class WriteTransaction(ReadTransaction):
             self._connection.execute(schema.PUT_ENTRY, entry_row(key, record))
 
     def put_register(self, key: bytes, register: RegisterRow) -> None:
-        """Create or replace the register with this key."""
+        """Create or replace the internal record with this key, such as the state of a lock."""
         self.is_dirty = True
         self._connection.execute(schema.PUT_REGISTER, register_row(key, register))
 
     def drop_register(self, key: bytes) -> None:
-        """Delete the register with this key, if it exists."""
+        """Delete the internal record with this key, such as the state of a lock, if it exists."""
         self.is_dirty = True
         self._connection.execute(schema.DROP_REGISTER, (key,))
 
     def in_savepoint(self, work: Callable[[WriteTransaction], T]) -> tuple[T | None, Exception | None, bool]:
-        """Run work that may fail alone. Return its result, its error, and whether it changed anything.
+        """Run `work` in a SQLite savepoint. Return its result, its error, and whether it changed anything.
 
         An error undoes only this work's changes. SQLite's own errors are raised instead of returned, because SQLite
         may have rolled back the whole transaction.

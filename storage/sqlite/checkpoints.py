@@ -14,7 +14,7 @@ from kvstore.storage.sqlite.reserve import BYTES_MIN, DiskReserve
 
 
 class Checkpointer:
-    """Decides when to copy the write-ahead log into the database, and when to use the disk reserve.
+    """Decides when to copy the write-ahead log into the database, and when to release the reserved disk space.
 
     All methods run in the writer thread and use the writer's connection, the only connection that may checkpoint.
     """
@@ -23,20 +23,22 @@ class Checkpointer:
         self._directory = directory
         self._reserve = reserve
         self._freed_at_sequence = -1
-        """The commit sequence at which a full disk last caused a checkpoint. Repeating it there would free nothing."""
+        """The commit count when a full disk last caused a checkpoint. Another checkpoint frees nothing until the next
+        commit.
+        """
         self._pages_at_last_check = 0
         self._pages_when_blocked = 0
         """The log's size in pages when readers last blocked a checkpoint, or 0 if no checkpoint is blocked."""
 
     def refill_reserve(self) -> bool:
-        """Resize the disk reserve to cover the next checkpoint. Return False if the disk has too little space."""
+        """Reserve enough disk space for the next checkpoint. Return False if the disk has too little space."""
         return self._reserve.refill(self._directory.bytes_to_grow(schema.PAGE_BYTES))
 
     def free_space(self, connection: sqlite3.Connection, commit_sequence: int) -> bool:
         """Free disk space for a transaction that failed on a full disk. Return False if nothing is left to free.
 
-        A checkpoint comes first, because SQLite can then overwrite the log. After that, the reserve is released piece
-        by piece.
+        A checkpoint is tried first, because SQLite can then overwrite the write-ahead log. After that, the file that
+        reserves disk space is shrunk piece by piece.
         """
         if self._freed_at_sequence != commit_sequence:
             self._freed_at_sequence = commit_sequence

@@ -46,15 +46,16 @@ from kvstore.storage.sqlite.writer import SqliteWriter
 T = TypeVar("T")
 
 IDLE_S = 0.02
-"""If nothing was committed for this long, a background flush of the state journal starts its own transaction."""
+"""If nothing was committed for this long, journalled writes are copied to their table rows in a separate transaction.
+"""
 JITTER_MIN = 0.6
-"""The lower bound of the per-node factor that scales how often the state journal is flushed.
+"""The lower bound of a per-node random factor that scales how often journalled writes are flushed to the table.
 
 All replicas of a key receive the same writes. Without jitter, they would flush and checkpoint at the same moment. With
 jitter, a majority keeps responding while one replica pauses for about 0.1 seconds.
 """
 JITTER_MAX = 1.4
-"""The upper bound of the per-node factor that scales how often the state journal is flushed."""
+"""The upper bound of a per-node random factor that scales how often journalled writes are flushed to the table."""
 PAGE_CACHE_BYTES_MAX = 32 * 1024 * 1024
 """The total size of SQLite's page caches: half for the writer and half for the readers.
 
@@ -75,8 +76,9 @@ class SqliteEngine:
     ) -> None:
         """Create the engine without touching the disk.
 
-        `on_failure` is called if a commit fails that the engine started itself to flush the state journal. A failure of
-        `write` is raised to its caller instead. After either failure, nothing more is written.
+        The engine also starts commits of its own, to copy journalled writes to their table rows. `on_failure` is called
+        if such a commit fails. A failure of `write` is raised to its caller instead. After either failure, nothing more
+        is written.
         """
         self._on_failure = on_failure
         self._directory = DataDirectory(directory)
@@ -114,7 +116,9 @@ class SqliteEngine:
         return DataDirectory(directory).set_aside()
 
     async def open(self) -> None:
-        """Start the writer thread, open the database, replay the state journal and open the read connections."""
+        """Start the writer thread, open the database, replay the journal of recent writes and open the read
+        connections.
+        """
         assert self._thread is None, "open() must be called only once"
         self._thread = WorkerThread("kvstore-writer")
         try:
@@ -155,7 +159,9 @@ class SqliteEngine:
         await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan))
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
-        """Return the committed state of each key: from the state journal if it is there, else from the database."""
+        """Return the committed state of each key, from the journal of recent writes if it is there, or else from the
+        table.
+        """
         reader = self._usable_reader()
         if not len(self._journal):
             return await reader.load(keys)
@@ -180,7 +186,7 @@ class SqliteEngine:
         return entries + await reader.describe(rest)
 
     async def flush_journal(self) -> None:
-        """Write all journalled states to the records table, so that queries see them. Raises the errors of write()."""
+        """Copy all journalled writes to the records table, so that queries see them. Raises the errors of write()."""
         await self._flush_with(self._write_rows)
 
     async def _write_rows(self, batch: StorageBatch) -> None:
@@ -199,7 +205,9 @@ class SqliteEngine:
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:
-        """List records by key prefix. If the state journal cannot be flushed, its states are merged into the result."""
+        """List records by key prefix. Journalled writes are flushed to the table first, or merged into the result if
+        that fails.
+        """
         if not self._journal.is_write_blocked:
             with contextlib.suppress(RetryableWriteError):
                 await self.flush_journal()
@@ -209,29 +217,31 @@ class SqliteEngine:
         return _overlay_journal(page, matching, limit, values) if matching else page
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
-        """Return all stored displaced writes, by (key, version)."""
+        """Return all overwritten weak writes that are stored for proposing again, by (key, version)."""
         return await self._usable_reader().displaced_writes()
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
-        """Return the next keys in byte order. The state journal is flushed before the first page."""
+        """Return the next keys in byte order. Journalled writes are flushed to the table before the first page."""
         if not after:
             await self.flush_journal()
         return await self._usable_reader().keys(after, limit)
 
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
-        """Flush the state journal, then list the rows whose key hash is in the range [start, end)."""
+        """Flush journalled writes to the table, then list the rows whose key hash is in the range [start, end)."""
         await self.flush_journal()
         return await self._usable_reader().rows(start, end, after, limit)
 
     async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
-        """Flush the state journal, then estimate the number and total size of the values in a range of key hashes."""
+        """Flush journalled writes to the table, then estimate the number and size of the values in a range of key
+        hashes.
+        """
         await self.flush_journal()
         return await self._usable_reader().estimate_size(start, end)
 
     async def expiring(
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
     ) -> list[tuple[bytes, int]]:
-        """List the keys that expire within a time range, from both the records table and the state journal."""
+        """List the keys that expire within a time range, from the records table and the journal of recent writes."""
         journalled = [
             (key, state.record.expires_at_ms)
             for key, state in self._journal.all().items()
@@ -246,8 +256,8 @@ class SqliteEngine:
     async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """Return the keys in a range of key hashes that garbage collection may purge.
 
-        The state journal is flushed only if it could change the result. Journalled states are almost always too recent
-        to purge, and most ranges have nothing to purge.
+        Journalled writes are flushed to the table only if they could change the result. They are almost always too
+        recent to purge, and most ranges have nothing to purge.
         """
         # Check the journal first, because a state may move from the journal to the table during the query.
         may_be_journalled = self._journal.may_promise_up_to(ballot_max)
@@ -258,14 +268,14 @@ class SqliteEngine:
         return found
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
-        """Return the next page of stored hints, in order of arrival."""
+        """Return the next page of stored hints (writes kept for unreachable replicas), in order of arrival."""
         return await self._usable_reader().hints(after, limit, value_bytes_max)
 
     async def scrub(self, after: int, limit: int) -> ScrubPage:
         """Check the next rows for corruption.
 
-        The state journal is flushed at the start of each pass. It is also flushed when corruption is found, because a
-        journalled state may replace the corrupt row.
+        Journalled writes are flushed to the table at the start of each pass. They are also flushed when corruption is
+        found, because one of them may replace the corrupt row.
         """
         if after == 0:
             await self.flush_journal()
@@ -276,7 +286,9 @@ class SqliteEngine:
         return page
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
-        """Flush the state journal, delete the given rows if they are still corrupt, and rebuild the indexes."""
+        """Flush journalled writes to the table, delete the given rows if they are still corrupt, and rebuild the
+        indexes.
+        """
         await self.flush_journal()
         self._usable_reader()
         await self._in_thread(partial(self._writer.repair_rows, rows), self._on_repair_finished)
@@ -304,7 +316,7 @@ class SqliteEngine:
         self._directory.mark_corrupt(reason)
 
     async def close(self) -> None:
-        """Flush the state journal and close the database. Safe to call twice.
+        """Flush journalled writes to the table and close the database. Safe to call twice.
 
         The read connections close first. SQLite runs a checkpoint on the last connection to close, and only the writer
         may do that.
@@ -367,7 +379,7 @@ class SqliteEngine:
             self._flush_task = asyncio.get_running_loop().create_task(self._flush_in_background())
 
     async def _flush_in_background(self) -> None:
-        """Flush the state journal a few rows at a time, as part of ordinary write transactions.
+        """Copy journalled writes to the records table a few rows at a time, as part of ordinary write transactions.
 
         If no writes arrive, this task commits empty batches to make progress. On a full disk it stops, and the
         remaining states stay in the journal.
@@ -397,7 +409,7 @@ class SqliteEngine:
 
 
 def _overlay_journal(page: ScanPage, states: Mapping[bytes, ReplicaState], limit: int, values: bool) -> ScanPage:
-    """Merge journalled states into a page of scan results where they are newer, without extending its key range."""
+    """Merge newer writes from the journal into a page of scan results, without extending the page's key range."""
     entries = {entry.key: entry for entry in page.entries}
     last = None if page.complete else page.entries[-1].key
     for key, state in states.items():
@@ -410,5 +422,8 @@ def _overlay_journal(page: ScanPage, states: Mapping[bytes, ReplicaState], limit
 
 
 def _jitter_of(incarnation: str) -> float:
-    """Derive a node's flush jitter factor, between JITTER_MIN and JITTER_MAX, from its data directory's random id."""
+    """Return a factor that makes each node flush its journal at different times than the other replicas do.
+
+    The factor is derived from the data directory's random id, and lies between JITTER_MIN and JITTER_MAX.
+    """
     return JITTER_MIN + (JITTER_MAX - JITTER_MIN) * int(incarnation[:4], 16) / 0xFFFF

@@ -17,15 +17,20 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.rows import CHECKSUM, record_row
 
 VALUE_BYTES_MIN = 4_096
-"""Promises are updated in place only for values of at least one page. Smaller rows are cheap to rewrite."""
+"""On a full disk, a Paxos promise is updated in place only if the value is this large. Smaller rows are cheap to
+rewrite.
+"""
 TRIES_MAX = 64
-"""How many successive ballots to try. Each one gives a checksum of the required length with a chance of about half."""
+"""How many ballots to try in search of one whose row checksum takes as many bytes as the old checksum.
+
+The row can then be updated in place. Each ballot has a chance of about one half.
+"""
 
 
 def in_place_promise_statements(
     connection: sqlite3.Connection, states: Iterable[tuple[bytes, ReplicaState]]
 ) -> dict[bytes, schema.Statement]:
-    """Return a small UPDATE statement for each key that has a large value and whose only change is a new promise."""
+    """Return a small UPDATE statement for each key with a large value whose only change is a new Paxos promise."""
     found = ((key, _in_place_statement(connection, key, state)) for key, state in states if _is_large(state))
     return {key: statement for key, statement in found if statement is not None}
 

@@ -61,7 +61,9 @@ def header_checksum(
 
 
 def append_checksum(key: bytes, content: bytes) -> bytes:
-    """Return `content` followed by a checksum of it and of the key, for a column that the row's checksums leave out."""
+    """Return `content` followed by a checksum of it and of the key. This protects columns that the row's checksum
+    omits.
+    """
     return content + _TRAILER.pack(crc32(content, crc32(key)))
 
 
@@ -72,7 +74,7 @@ def strip_checksum(key: bytes, column: bytes) -> bytes | None:
 
 
 def hint_checksum(number: int, targets: bytes, is_only_copy: int, checksum_of_record: int) -> int:
-    """Return the checksum that covers a hint's own columns and the checksum of the hint's record."""
+    """Return the checksum of a hint (a write kept for an unreachable replica). It covers the record's checksum."""
     return crc32(targets, crc32(_HINT.pack(number, is_only_copy, len(targets), checksum_of_record)))
 
 
@@ -88,7 +90,7 @@ def metadata_checksum(name: str, value: bytes) -> int:
 
 
 def directory_checksum(incarnation: str, commit_sequence: int) -> int:
-    """Return the checksum of a data directory's incarnation (its random id) and commit sequence."""
+    """Return the checksum of a data directory's random id and its count of commits."""
     return crc32(_LENGTH.pack(commit_sequence) + incarnation.encode())
 
 

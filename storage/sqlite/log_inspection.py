@@ -53,16 +53,24 @@ _PAGE_BYTES = [1 << power for power in range(9, 17)]
 _MASK = 0xFFFF_FFFF
 INDEX_HEADER = Struct("=48s48sI")
 _INDEX = Struct("=16xI12x8s8x")
-"""The frame count and salts in the header of the log's index (https://sqlite.org/walformat.html#the_wal_index_header).
+"""The layout of the frame count and salts in SQLite's WAL index header.
+
+See https://sqlite.org/walformat.html#the_wal_index_header.
 """
 
 _FRAMES_PER_BLOCK = 512
-"""The number of log frames that are checksummed in parallel. They take 2 MiB, which fits into a CPU cache."""
+"""The number of write-ahead log frames that are checksummed in parallel. They take 2 MiB, which fits into a CPU cache.
+"""
 _STEPS_BETWEEN_MASKS = 8
-"""How often the parallel checksums are cut back to 32 bits. A step adds at most 1.4 bits, and each has 32 spare bits.
+"""The number of steps after which the write-ahead log checksums, computed in parallel, are truncated to 32 bits.
+
+Each checksum has 32 spare bits, and one step of the computation makes it at most 1.4 bits longer.
 """
 _SEARCHES_MAX = 16
-"""The most bad frames to search for a flipped bit, at 10 ms each. More bad frames than this have another cause."""
+"""The most corrupt write-ahead log frames to search for a single flipped bit, at 10 ms each.
+
+If more frames than this are corrupt, flipped bits are not the cause.
+"""
 
 Checksum = tuple[int, int]
 
@@ -87,7 +95,7 @@ class _LogFrame(NamedTuple):
     has_log_salts: bool
     """True if the frame's salts match those in the header of the write-ahead log."""
     is_commit: bool
-    """True if the frame ends a transaction. If a bit was flipped, this is taken from the corrected frame."""
+    """True if this write-ahead log frame ends a transaction. A single flipped bit is corrected before this is read."""
     problem: str
     """A description of the frame's corruption for error messages. It is meaningless for a valid frame."""
 
@@ -149,7 +157,7 @@ def _find_frame_corruption(frames: Sequence[_LogFrame]) -> str | None:
 
 
 def _has_frame_after_commit(frames: Sequence[_LogFrame]) -> bool:
-    """Return True if a verified frame directly follows a commit frame, which proves that the commit was synced."""
+    """Return True if a valid write-ahead log frame directly follows a commit, which proves that commit was synced."""
     return any(
         end.is_commit and (end.is_verified or end.has_log_salts) and beginning.is_verified
         for end, beginning in pairwise(frames)
@@ -157,7 +165,7 @@ def _has_frame_after_commit(frames: Sequence[_LogFrame]) -> bool:
 
 
 def _is_last_transaction_whole(frames: Sequence[_LogFrame]) -> bool:
-    """Return True if the frames reach a verified commit frame with at most one lost frame before it."""
+    """Return True if the write-ahead log's last transaction has its commit frame and at most one unreadable frame."""
     end = next((position for position, frame in enumerate(frames) if frame.is_commit and frame.is_verified), None)
     return end is not None and sum(not frame.is_verified for frame in frames[:end]) <= 1
 
@@ -182,7 +190,7 @@ def _parse_header(raw_header: bytes) -> _LogHeader | None:
 
 
 def _headers_to_try(log: bytes) -> Iterator[_LogHeader]:
-    """Yield plausible originals of a corrupt log header.
+    """Yield the headers that a write-ahead log may have had before its header became corrupt.
 
     These are all valid headers that differ by one bit. There can be several, because a flip in the last salt looks like
     a flip in the checksum. If there are none, the header is rebuilt with the salts of the first frame.
@@ -219,7 +227,11 @@ def _checksum_of_words(content: bytes, is_big_endian: bool) -> Checksum:
 
 
 def _parse_frames(log: bytes, header: _LogHeader) -> Iterator[_LogFrame]:
-    """Verify and yield the log's frames, up to and including the one after the last frame that has the log's salts."""
+    """Verify and yield the frames of a write-ahead log.
+
+    Stop one frame after the last frame whose salts match the log's header. The salts show which frames belong to this
+    log.
+    """
     size = _FRAME_BYTES + header.page_bytes
     frame_headers = [_FRAME.unpack_from(log, start) for start in range(_HEADER_BYTES, len(log) - size + 1, size)]
     positions_in_log = [position for position, raw_header in enumerate(frame_headers) if raw_header[2] == header.salts]
@@ -290,7 +302,10 @@ class _ChecksumChain:
         """The factors with which each 32-bit word of a frame contributes to the two halves of the checksum."""
 
     def advance(self, previous: Checksum, part: Checksum) -> Checksum:
-        """Return a frame's checksum from the previous frame's checksum and `part`, its checksum computed from zero."""
+        """Return the checksum of a write-ahead log frame, which continues from the checksum of the previous frame.
+
+        `part` is the checksum of the frame alone, computed with a starting value of zero.
+        """
         a, b, c, d = self._over_frame
         return (a * previous[0] + b * previous[1] + part[0]) & _MASK, (
             c * previous[0] + d * previous[1] + part[1]
@@ -314,7 +329,9 @@ class _ChecksumChain:
 
 
 def _checksums_from_zero(log: bytes, header: _LogHeader, count: int) -> Iterator[Checksum]:
-    """Yield the checksums of the first `count` frames, each computed from zero instead of from the previous frame."""
+    """Yield the checksum of each of the first `count` write-ahead log frames alone, without chaining it to the previous
+    one.
+    """
     pairs = (_FRAME_BYTES + header.page_bytes) // 8
     view = memoryview(log)
     for start in range(0, count, _FRAMES_PER_BLOCK):

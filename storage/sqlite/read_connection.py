@@ -45,7 +45,7 @@ class ReadConnection:
     async def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[SqlRow]:
         """Return all rows of a query. The query finishes even if the caller is cancelled. Raises sqlite3.Error."""
         if self._connection is None:
-            raise sqlite3.ProgrammingError("the connection is closed")
+            raise sqlite3.ProgrammingError("the database connection is closed")
         fetched = cast("list[SqlRow]", await self._connection.execute_fetchall(sql, parameters))
         # aiosqlite's thread keeps its last result until the next query, and the rows may hold megabytes of values.
         rows = fetched.copy()

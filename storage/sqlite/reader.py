@@ -1,8 +1,8 @@
 """The read queries of the SQLite storage engine.
 
-Key lookups, scans and the scrub each have their own read-only connection and thread, so a long scan never delays a
-lookup. The queries see only the records table; SqliteEngine adds the states in the state journal. storage/engine.py
-documents the methods in full.
+Key lookups, scans and the background corruption check (the scrub) each have their own read-only connection and thread,
+so a long scan never delays a lookup. The queries see only the records table; SqliteEngine adds the recent writes that
+are still in the state journal. storage/engine.py documents the methods in full.
 """
 
 from __future__ import annotations
@@ -41,13 +41,16 @@ ROWS_PER_STEP = 256
 KEYS_PER_STEP = 4_096
 """The maximum number of rows per query when rows are listed by key hash. These rows are small: they have no values."""
 HINTS_PER_STEP = 16
-"""The number of hints fetched with one query. It is small because one hint can be a megabyte."""
+"""The number of hints (writes kept for unreachable replicas) fetched per query. It is small, as one can be a megabyte.
+"""
 
 SAMPLE_ROWS = 1_000
 """The number of rows sampled to estimate the size of a hash range. The key count is then accurate to about 3%."""
 
 CACHE_SHARES = (1 / 2, 7 / 16, 1 / 16)
-"""The fractions of the read cache for lookups, scans and the scrub. The scrub bypasses its cache, so it gets little."""
+"""The fractions of the read cache for lookups, scans and the corruption check. The check bypasses its cache and gets
+little.
+"""
 
 _SELECTS = {size: schema.select_records(size) for size in KEYS_PER_LOAD}
 _SELECT_HEADERS = {size: schema.select_headers(size) for size in KEYS_PER_LOAD}
@@ -173,7 +176,10 @@ class SqliteReader:
             raise error_type(f"Listing failed for the records starting at {start}: {error}.") from error
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
-        """Return all stored displaced writes, by (key, version). Raises StorageError if one of them is corrupt."""
+        """Return all overwritten weak writes that are stored for proposing again, by (key, version).
+
+        Raises StorageError if one of them is corrupt.
+        """
         displaced: dict[tuple[bytes, int], Record] = {}
         for row in await self._fetch_step(schema.SELECT_DISPLACED, ()):
             state = state_of(row)
@@ -225,7 +231,7 @@ class SqliteReader:
         return [row[1] for row in found if _has_correct_hash(row)]
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
-        """Return one page of the hints whose numbers are above `after`."""
+        """Return one page of the hints (writes kept for unreachable replicas) whose numbers are above `after`."""
         hints: dict[int, Hint] = {}
         corrupt: dict[int, str] = {}
         value_bytes = 0
@@ -245,10 +251,10 @@ class SqliteReader:
             after = found[-1][0]
 
     async def fetch_uncached(self, sql: str, parameters: Sequence[Any]) -> list[SqlRow]:
-        """Run a scrub query on the scrub's own connection, bypassing SQLite's page cache. Raises sqlite3.Error.
+        """Run a query for the background corruption check on its own connection, bypassing SQLite's page cache.
 
         Until the next commit, the cache would return pages as they were before they became corrupt on disk. SQLite also
-        checks a page for malformed cells only when it first reads the page.
+        checks a page for malformed cells only when it first reads the page. Raises sqlite3.Error.
         """
         await self._scrubs.fetch(schema.DROP_PAGE_CACHE)
         return await self._scrubs.fetch(sql, parameters)

@@ -12,11 +12,11 @@ import os
 from pathlib import Path
 
 PIECE_BYTES = 256 * 1024
-"""How much of the disk reserve is released at a time."""
+"""How much of the reserved disk space is released at a time when the disk is full."""
 BYTES_MIN = 1024 * 1024
-"""The minimum size of the disk reserve, except on very small disks."""
+"""The minimum size of the file that reserves disk space, except on very small disks."""
 DISK_SHARE_DIVISOR = 32
-"""On a small disk, the minimum size of the reserve is limited to the disk's size divided by this number."""
+"""On a small disk, the minimum reserved disk space is capped at the disk's size divided by this number."""
 
 
 class DiskReserve:
@@ -28,12 +28,13 @@ class DiskReserve:
         self._size = 0
 
     def open(self) -> None:
-        """Open the reserve file, or create an empty one. Raises OSError."""
+        """Open the file that reserves disk space, or create an empty one. Raises OSError."""
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._size = os.fstat(self._file).st_size
 
     def refill(self, pending_growth: int = 0) -> bool:
-        """Resize the reserve file to `pending_growth` bytes or to its minimum size, whichever is larger.
+        """Resize the file that reserves disk space to `pending_growth` bytes or to its minimum size, whichever is
+        larger.
 
         `pending_growth` is how much the database file will grow at the next checkpoint. Return False if the disk has
         too little space.
@@ -52,7 +53,9 @@ class DiskReserve:
         return self._size >= wanted
 
     def release(self, count: int = PIECE_BYTES) -> bool:
-        """Shrink the reserve file by `count` bytes, which any process may then use. Return False if it was empty."""
+        """Release `count` bytes of the reserved disk space, which any process may then use. Return False if none was
+        left.
+        """
         if self._file is None or not self._size:
             return False
         self._size = max(0, self._size - count)
@@ -60,7 +63,7 @@ class DiskReserve:
         return True
 
     def close(self) -> None:
-        """Close the reserve file and leave it on disk for the next start. Safe to call twice."""
+        """Close the file that reserves disk space, and leave it on disk for the next start. Safe to call twice."""
         if self._file is not None:
             os.close(self._file)
             self._file = None

@@ -35,7 +35,7 @@ SIZE = 10
 """The index of the value's length (None for a tombstone) in a fetched row. The value follows if it was selected."""
 _VALUE = SIZE + 1
 _HISTORY = SIZE + 2
-"""The index of the history column, which is selected from the records table whenever the value is."""
+"""The index of the `history` column in a fetched row. Every query that selects the value also selects this column."""
 
 # This error handler can encode every Python string, so invalid bytes in a Content-Type header cannot fail a commit.
 _ANY_TEXT = "surrogatepass"
@@ -43,18 +43,19 @@ _ANY_TEXT = "surrogatepass"
 _pack_targets = msgspec.msgpack.Encoder().encode
 _unpack_targets = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 _NO_RECORD = (0, 0, 0, b"", 0, None, 0, None)
-"""The values that the header checksum uses for the record columns of a key that has only a promise."""
+"""The placeholder column values for computing the checksum of a key that has a Paxos promise but no record."""
 _HINT_COLUMN_COUNT = 4
-"""The number of columns in a hint row that come before the columns of the hint's record."""
+"""The number of columns before the record itself in the row of a hint (a write kept for an unreachable replica)."""
 
 
 class _History(msgspec.Struct, array_like=True, gc=False):
     """The contents of the `history` column: the record fields that older releases do not know about."""
 
     ballot: int
-    """The ballot of the record that this history belongs to.
+    """The ballot of the record for which the `history` column was written.
 
-    An older release replaces a record without updating the column, so a history with another ballot is stale.
+    An older release replaces a record without updating that column. If the ballots differ, the column is therefore
+    stale.
     """
     lineage: Lineage | None = None
     requests: RequestLog | None = None
@@ -90,20 +91,27 @@ def record_row(key: bytes, state: ReplicaState) -> SqlRow:
 
 
 def history_column(key: bytes, record: Record | None) -> bytes | None:
-    """Return the history column for this record, with its own checksum, or None if there is nothing to store."""
+    """Encode the `history` column, which holds the record fields that older releases do not know, with its own
+    checksum.
+
+    Return None if the record has no such fields.
+    """
     if record is None or (record.lineage is None and record.requests is None):
         return None
     return append_checksum(key, _pack_history(_History(record.ballot, record.lineage, record.requests)))
 
 
 def displaced_row(key: bytes, record: Record) -> SqlRow:
-    """Return the column values that store a displaced write: those of a record row, without the promise."""
+    """Return the column values that store an overwritten weak write until it is proposed again.
+
+    They are those of a record row, without the Paxos promise.
+    """
     row = record_row(key, ReplicaState(0, record))
     return (row[0], *row[2:])
 
 
 def hint_row(number: int, hint: Hint) -> SqlRow:
-    """Return the column values that store a hint in the hints table."""
+    """Return the column values that store a hint (a write kept for an unreachable replica)."""
     record = displaced_row(hint.key, hint.record)
     targets = _pack_targets(hint.targets)
     return (
@@ -116,7 +124,7 @@ def hint_row(number: int, hint: Hint) -> SqlRow:
 
 
 def hint_of(row: SqlRow) -> Hint | CorruptState:
-    """Decode a row of the hints table. Return CorruptState if a checksum does not match."""
+    """Decode the row of a hint (a write kept for an unreachable replica). Return CorruptState if it is corrupt."""
     number, targets, is_only_copy, checksum = row[:_HINT_COLUMN_COUNT]
     record_part = row[_HINT_COLUMN_COUNT:]
     state = state_of(record_part)

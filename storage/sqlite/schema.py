@@ -80,7 +80,8 @@ _RECORD_COLUMNS = """
     value          BLOB"""
 
 MAY_BE_PURGED = "(value IS NULL OR expires_at_ms > 0)"
-"""The SQL condition for rows that garbage collection may purge: tombstones, bare promises and values with a TTL.
+"""The SQL condition for rows that garbage collection may purge: tombstones, values with a TTL, and rows without a
+record.
 
 A query must repeat this exact text, or SQLite does not use the partial index.
 """
@@ -301,7 +302,9 @@ NEXT_ROWS = """SELECT min(rowid), max(rowid)
     FROM (SELECT rowid FROM records WHERE rowid >= ? AND rowid < ? ORDER BY rowid LIMIT ?)"""
 MOVE_ROWS = f"""UPDATE records SET rowid = rowid + ?
     WHERE rowid BETWEEN ? AND ? AND coalesce(length(value), 0) < {4 * PAGE_BYTES}"""
-"""Moves rows to the end of the table, where SQLite fills pages completely. It never frees a page that is a third full.
+"""SQL that compacts the table by moving rows to its end, where SQLite fills pages completely.
+
+SQLite does not by itself free a page that is still a third full.
 
 Large values are skipped, because they already have pages of their own.
 """
@@ -321,12 +324,12 @@ _HINT_COLUMNS = ("number", "targets", "sole", "hint_checksum", *_DISPLACED_COLUM
 
 
 def put_hints(rows: int) -> str:
-    """Return SQL that writes `rows` hints with one statement. rows.hint_row gives the parameters of each hint."""
+    """Return SQL that writes `rows` hints (writes kept for unreachable replicas). rows.hint_row gives the values."""
     return f"INSERT OR REPLACE {_into('hints', _HINT_COLUMNS, rows)}"
 
 
 def drop_hints(numbers: int) -> str:
-    """Return SQL that deletes `numbers` hints, with one parameter per hint number."""
+    """Return SQL that deletes `numbers` hints (writes kept for unreachable replicas), with one parameter per hint."""
     return f"DELETE FROM hints WHERE number IN ({', '.join('?' * numbers)})"
 
 
@@ -335,7 +338,7 @@ SELECT_HINTS = f"""SELECT number, targets, sole, hint_checksum, key, 0, {_HEADER
 
 
 def put_trees(chunks: int) -> str:
-    """Return SQL that writes `chunks` chunks of hash tree leaf sums with one statement."""
+    """Return SQL that writes `chunks` rows of hash tree leaf checksums with one statement."""
     return f"INSERT OR REPLACE {_into('trees', ('chunk', 'sums', 'checksum'), chunks)}"
 
 

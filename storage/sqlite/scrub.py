@@ -22,12 +22,16 @@ from kvstore.storage.sqlite.errors import is_corruption
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, hint_of, state_of
 
 ROWS_PER_STEP = 16
-"""The number of rows that the scrub fetches with one query. It is small because a row can hold a megabyte."""
+"""The number of rows that the corruption check fetches with one query. It is small because a row can hold a megabyte.
+"""
 
 KEYS_PER_STEP = 256
-"""The number of index entries that the scrub checks with one query."""
+"""The number of index entries that the background corruption check examines with one query."""
 LOST_ROWS_MAX = 10_000
-"""The scrub stops listing lost rows at this count. A whole table may be lost, and one row already means a rebuild."""
+"""The corruption check stops listing missing rows at this count.
+
+A whole table may be missing, and a single missing row already means that the database must be rebuilt.
+"""
 
 OVERFLOW_BYTES_MIN = 400
 """A value of this size may use overflow pages. A 4096-byte page stores at least 489 bytes of a row itself."""
@@ -40,7 +44,7 @@ NEEDS_NEW_DATABASE = "the database cannot be repaired and must be replaced"
 
 
 class _CheckedRow(NamedTuple):
-    """A record row that the scrub has read, with the result of looking it up in each index."""
+    """A row that the background corruption check has read, with the result of looking it up in each index."""
 
     rowid: int
     rowid_in_key_index: int | None
@@ -48,7 +52,7 @@ class _CheckedRow(NamedTuple):
     key_hash: Any
     is_in_hash_index: int
     is_in_purge_index: int
-    """1 if the index of purgeable rows contains this row, or if the row does not belong in that index."""
+    """1 if the index that garbage collection uses contains this row, or if the row does not belong in that index."""
     row: SqlRow
 
     @classmethod
@@ -223,7 +227,7 @@ async def _find_lost_rows(fetch: Fetch) -> list[CorruptRow]:
 
 
 async def _check_displaced_writes_and_hints(fetch: Fetch) -> ScrubPage:
-    """Verify the checksums of all stored displaced writes and hints."""
+    """Verify the checksums of the weak writes that are kept for unreachable replicas or for proposing again."""
     corrupt: list[CorruptRow] = []
     checked = 0
     read: Callable[[SqlRow], object]
@@ -262,8 +266,8 @@ def repair_rows(
 ) -> bool:
     """Delete the given rows if they are still corrupt and rebuild the indexes. Return False if none were corrupt.
 
-    The repair is one transaction, which includes `count_commit`, the statement that advances the commit sequence.
-    Raises RepairFailed after a rollback, or sqlite3.Error if the transaction may still be open or committed.
+    The repair is one transaction. It includes `count_commit`, the statement that increments the database's commit
+    counter. Raises RepairFailed after a rollback, or sqlite3.Error if the transaction may still be open or committed.
     """
     connection.execute(schema.DROP_PAGE_CACHE)  # Cached copies of the pages could hide the corruption on disk.
     connection.execute("BEGIN IMMEDIATE")
@@ -334,7 +338,7 @@ def _delete_and_reindex(connection: sqlite3.Connection, checked_rows: Sequence[_
         # If a row's overflow pointer was corrupt, deleting the row has freed pages that belong to other rows.
         result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
         if result != "ok":
-            raise RepairFailed(f"their database pages are also corrupt: {result}")
+            raise RepairFailed(f"deleting the corrupt rows would leave the database inconsistent: {result}")
 
 
 def _was_rewritten(connection: sqlite3.Connection, checked_row: _CheckedRow) -> bool:

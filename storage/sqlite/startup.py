@@ -53,10 +53,10 @@ def has_history_column(connection: sqlite3.Connection) -> bool:
     return any(column[1] == "history" for column in connection.execute("PRAGMA table_info(records)"))
 
 
-def checksum_error(database: Path, subject: str) -> DataDirectoryCorrupt:
-    """Return the error for a checksum mismatch in data that the whole node depends on. `subject` names that data."""
+def checksum_error(database: Path, problem: str) -> DataDirectoryCorrupt:
+    """Return the error for a checksum mismatch in data that the whole node depends on. `problem` describes it."""
     return DataDirectoryCorrupt(
-        f"Corrupt database: {subject} in {database} does not match its checksum. Nothing was changed. The node may "
+        f"Corrupt database: {database} cannot be used because {problem}. Nothing was changed. The node may "
         "have lost Paxos promises, so replace this member and give it an empty data directory."
     )
 
@@ -98,7 +98,7 @@ def _create_tables(connection: sqlite3.Connection) -> None:
 
 
 def _upgrade_schema(connection: sqlite3.Connection, database: Path, version: int) -> None:
-    """Upgrade a database of schema version 2 or 3 to the current state journal format, in one transaction."""
+    """Upgrade a database of schema version 2 or 3 to the current format of the write journal, in one transaction."""
     connection.execute("BEGIN IMMEDIATE")
     entries: list[tuple[int, bytes, int]] = []
     if version > schema.OLDEST_VERSION:
@@ -107,7 +107,7 @@ def _upgrade_schema(connection: sqlite3.Connection, database: Path, version: int
     connection.execute(schema.STATE_JOURNAL)
     for row, (number, content, checksum) in enumerate(entries, OBSOLETE_MARKER_SLOT + 1):
         if not matches_checksum(blob_checksum, (number, content, checksum)):
-            raise checksum_error(database, "the state journal")
+            raise checksum_error(database, "the journal of recent writes does not match its checksum")
         connection.execute(schema.WRITE_JOURNAL_ENTRY, (row, pack_entry(number, content)))
     connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
     connection.execute("COMMIT")

@@ -31,7 +31,7 @@ _HINT_DROPS = sql_by_size(schema.drop_hints)
 def batch_statements(batch: StorageBatch, plan: CommitPlan) -> list[Statement]:
     """Return the SQL statements that write a batch, except for the hash tree leaves, which LeafSums writes.
 
-    `plan` says which of the batch's states go to the state journal and which go directly to the records table.
+    `plan` says which of the batch's keys go to the journal of recent writes and which go directly to the records table.
     """
     statements: list[Statement] = []
     # The two lists never share a statement. If a key is in both, its direct state must be written last.

@@ -67,7 +67,7 @@ class SqliteWriter:
         self.metadata: dict[str, bytes] = {}
         self.leaf_sums = LeafSums()
         self.journalled: dict[bytes, ReplicaState] = {}
-        """The states that were replayed from the state journal when the database was opened."""
+        """The key states that were replayed from the journal of recent writes when the database was opened."""
         self.last_entry = 0
         self.journal_slots = JournalSlots()
         self._directory = directory
@@ -108,7 +108,7 @@ class SqliteWriter:
             ) from error
 
     def commit(self, statements: Sequence[Statement], batch: StorageBatch, plan: CommitPlan) -> int:
-        """Run the statements as one durable transaction, and return the new commit sequence.
+        """Run the statements as one durable transaction, and return the database's new commit count.
 
         Raises RetryableWriteError if nothing was changed in memory or on disk, and CommitFailed otherwise.
         """
@@ -137,7 +137,8 @@ class SqliteWriter:
                 if not is_malformed(error):
                     raise
         raise CorruptPages(
-            "Corrupt row: the table cannot be compacted. Nothing was changed. The background scrub will find the row."
+            "Corrupt row: the table cannot be compacted. Nothing was changed. The background check for corruption "
+            "will find the row."
         )
 
     def reclaim(self, bytes_max: int) -> int:
@@ -159,7 +160,7 @@ class SqliteWriter:
             return (pages_before - read_pragma(connection, "page_count")) * page_bytes
 
     def repair_rows(self, rows: Sequence[int]) -> int:
-        """Remove corrupt rows as described in StorageEngine.repair_rows, and return the commit sequence."""
+        """Remove corrupt rows as described in StorageEngine.repair_rows, and return the database's commit count."""
         with self._fail_on_error() as connection:
             sequence = self.commit_sequence + 1
             count_commit = (schema.COUNT_COMMIT, (sequence, directory_checksum(self.incarnation, sequence)))
@@ -196,21 +197,25 @@ class SqliteWriter:
             self._reserve.release(schema.LOG_INDEX_BYTES - free)
 
     def _load_state(self, connection: sqlite3.Connection) -> None:
-        """Read and verify the incarnation, the commit sequence, the metadata, the state journal and the leaf sums."""
+        """Read and verify the data directory's id, its commit count, the metadata, the journal and the hash tree
+        leaves.
+        """
         database = self._directory.database
         identity = connection.execute(schema.SELECT_DIRECTORY).fetchone()
         if identity is None or not matches_checksum(directory_checksum, identity):
-            raise checksum_error(database, "the row with the incarnation and the commit sequence")
+            raise checksum_error(
+                database, "the row with the data directory's id and commit count does not match its checksum"
+            )
         self.incarnation, self.commit_sequence, _ = identity
         for row in connection.execute(schema.SELECT_METADATA):
             if not matches_checksum(metadata_checksum, row):
-                raise checksum_error(database, f"the metadata entry {row[0]!r}")
+                raise checksum_error(database, f"the metadata entry {row[0]!r} does not match its checksum")
             self.metadata[row[0]] = row[1]
         try:
             self.journal_slots, entries = read_slots(connection)
             self.journalled, leaves = replay(entries)
         except (CorruptJournalEntry, TypeError) as error:
-            raise checksum_error(database, "the state journal") from error
+            raise checksum_error(database, "the journal of recent writes does not match its checksum") from error
         self.last_entry = max(leaves, default=0)
         self.commit_sequence = max(self.commit_sequence, self.last_entry)
         self.leaf_sums.read(connection, leaves)
@@ -218,7 +223,8 @@ class SqliteWriter:
     def _store_truncation_reason(self, connection: sqlite3.Connection, truncation_reason: str) -> None:
         """Record in the node's metadata why the write-ahead log lost commits.
 
-        This write does not advance the commit sequence, which must stay below the value that the peers remember.
+        This write does not increment the commit count. The count must stay below the value that the peers remember, so
+        that the loss is detected.
         """
         reason = truncation_reason.encode()
         self.metadata[LOG_TRUNCATED_METADATA] = reason

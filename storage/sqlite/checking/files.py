@@ -89,7 +89,7 @@ def check_files(directory: Path) -> Iterator[CorruptionFinding]:
 
 
 def check_reserve(directory: Path) -> Iterator[CorruptionFinding]:
-    """Yield a finding if the disk reserve file is no longer all zeros.
+    """Report corruption if the file that reserves disk space no longer contains only zeros.
 
     The file holds no data. But it is the largest file in a small data directory, so it can reveal a disk that flips
     bits.

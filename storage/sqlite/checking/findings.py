@@ -16,7 +16,9 @@ class StoragePart(StrEnum):
     INDEX = "index"
     ROW = "row"
     HINT = "hint"
-    """A weak write that is stored for later delivery: a hint or a displaced write."""
+    """A weak write that is kept on disk, either for an unreachable replica or to be proposed again after it was
+    overwritten.
+    """
     JOURNAL = "journal"
     METADATA = "facts"
     SUMS = "sums"

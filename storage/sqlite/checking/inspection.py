@@ -1,4 +1,4 @@
-"""The full offline check of a node's database: the startup checks, one scrub pass, and SQLite's integrity check.
+"""The full offline check of a node's database: the startup checks, every row's checksums, and SQLite's integrity check.
 
 Each part is checked separately, so an unreadable part does not hide corruption in another.
 """
@@ -36,7 +36,10 @@ from kvstore.storage.sqlite.scrub import NEEDS_NEW_DATABASE, scrub_step
 from kvstore.storage.sqlite.startup import has_history_column
 
 FINDINGS_MAX = 1_000
-"""The check stops after this many findings. More would not change the advice, and each may cost a full index scan."""
+"""The check stops after finding this many cases of corruption.
+
+More would not change the advice to the operator, and each may cost a full index scan.
+"""
 INTEGRITY_ERRORS_MAX = 10
 """The most errors to report from SQLite's integrity check, in which one bad page can cause hundreds."""
 STEP_ROWS = 256
@@ -66,7 +69,7 @@ class Inspection:
         """The node's metadata entries that passed their checksums."""
         self.leaves: dict[int, int] = {}
         self.rows = 0
-        """The number of rows that were checked, in the tables and in the state journal."""
+        """The number of rows that were checked, including recent writes that are so far stored only in the journal."""
 
     @contextmanager
     def run(self) -> Iterator[None]:
@@ -225,7 +228,7 @@ class Inspection:
 
 
 def _finding_of(corrupt_row: CorruptRow) -> CorruptionFinding:
-    """Convert a corrupt row from the scrub into a finding. The key and the advice are removed from the text."""
+    """Convert a corrupt row into a result for `kvstore check`. Its description omits the key and the advice."""
     key = corrupt_row.key if isinstance(corrupt_row.key, bytes) else None
     description = corrupt_row.reason.replace(f" of key {format_key(key)}", "").removesuffix(f"; {NEEDS_NEW_DATABASE}")
     if corrupt_row.row <= 0:

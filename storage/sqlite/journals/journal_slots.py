@@ -23,7 +23,7 @@ import msgspec
 from kvstore.storage.sqlite.integrity import blob_checksum
 
 OBSOLETE_MARKER_SLOT = 0
-"""The journal slot that holds an empty marker entry. All entries up to the marker's number are obsolete."""
+"""The id of the journal row that holds only an entry number. All journal entries up to that number are obsolete."""
 FIRST_PAGE_BYTES = 4_056
 """The number of bytes of a journal entry that SQLite stores in the row's own page."""
 PAGE_BYTES = 4_092
@@ -41,7 +41,7 @@ class JournalSlot(msgspec.Struct, frozen=True, gc=False):
 
     row: int
     size: int
-    """The size of the slot in bytes, including the zero padding after the entry."""
+    """The size of this reusable journal row in bytes, including the zero padding after the entry that it holds."""
 
 
 class CorruptJournalEntry(Exception):
@@ -72,20 +72,28 @@ def entry_content(packed: bytes) -> bytes:
 
 
 class JournalSlots:
-    """Tracks which rows (slots) of the state journal hold live entries and which may be overwritten."""
+    """Tracks which reusable database rows (slots) hold journal entries that are still needed, and which may be
+    overwritten.
+    """
 
     def __init__(self, stored: Iterable[tuple[int, JournalSlot]] = (), obsolete_up_to: int = 0) -> None:
-        """Start from `stored`, the (entry number, slot) pairs on disk. Entries up to `obsolete_up_to` are obsolete."""
+        """Start from the journal rows on disk, given as (entry number, row) pairs in `stored`.
+
+        The entries up to `obsolete_up_to` are no longer needed, so their rows may be reused.
+        """
         self._free: dict[int, list[JournalSlot]] = {}
         self.live: deque[tuple[int, JournalSlot]] = deque(sorted(stored, key=itemgetter(0)))
-        """The (entry number, slot) pairs of entries that must not be overwritten, in order of entry number."""
+        """The journal entries that must not be overwritten yet, as (entry number, database row) pairs in order of
+        number.
+        """
         self._next = max((slot.row for _, slot in self.live), default=OBSOLETE_MARKER_SLOT) + 1
         self.release_up_to(obsolete_up_to)
 
     def allocate(self, length: int) -> JournalSlot:
-        """Return a slot for an entry of `length` bytes: a free slot of that size, any other free slot, or a new one.
+        """Choose the database row (slot) in which to store a journal entry of `length` bytes.
 
-        The caller must pass the slot to mark_written() or release() afterwards.
+        Prefer a free row of that size, then any other free row, and then a new row. The caller must pass the row to
+        mark_written() or release() afterwards.
         """
         overflow_pages = max(0, -(-(_CONTENT_OFFSET + length - FIRST_PAGE_BYTES) // PAGE_BYTES))
         size = FIRST_PAGE_BYTES + overflow_pages * PAGE_BYTES
@@ -96,14 +104,14 @@ class JournalSlots:
         return JournalSlot(self._next - 1, size)
 
     def mark_written(self, number: int, slot: JournalSlot) -> None:
-        """Record that `slot` now holds the entry with this number, which must be higher than all earlier numbers."""
+        """Record that the database row `slot` now holds the journal entry with this number. Numbers must increase."""
         self.live.append((number, slot))
 
     def release(self, slot: JournalSlot) -> None:
-        """Make a slot available for reuse, because its entry is obsolete or was never written."""
+        """Make a journal row available for reuse, because its entry is obsolete or was never written."""
         self._free.setdefault(slot.size, []).append(slot)
 
     def release_up_to(self, number: int) -> None:
-        """Free the slots of all journal entries up to and including this entry number."""
+        """Make the database rows of all journal entries up to and including this entry number available for reuse."""
         while self.live and self.live[0][0] <= number:
             self.release(self.live.popleft()[1])

@@ -1,9 +1,12 @@
-"""Storage for the sums of the hash tree leaves, designed to keep both commits and startup cheap.
+"""Storage for the checksums (sums) of the hash tree's leaves, designed to keep both commits and startup cheap.
 
-Each commit appends its changed leaves to the leaf journal as a single row. If the commit writes an entry to the state
-journal (state_journal.py), the changes go into that entry instead. After FLUSH_AFTER_COMMITS commits, and before state
-journal entries become obsolete, an ordinary transaction also rewrites the changed chunks of leaves and clears the leaf
-journal. Startup therefore reads only the chunks and two journals of bounded length.
+The checksums are stored in chunks, with many leaves in each row. A commit does not rewrite the chunks. It appends its
+changed leaves to the leaf journal as a single row, or adds them to its entry in the state journal (state_journal.py) if
+it has one.
+
+From time to time, an ordinary transaction also rewrites the changed chunks and clears the leaf journal. This happens
+after FLUSH_AFTER_COMMITS commits, and before state journal entries become obsolete. Startup therefore reads only the
+chunks and two journals of bounded length.
 
 The state in memory contains only committed data, so a rollback needs no cleanup.
 """
@@ -19,7 +22,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.integrity import blob_checksum
 
 FLUSH_AFTER_COMMITS = 512
-"""The leaf journal is flushed after this many commits.
+"""The journal of changes to the hash tree's leaf checksums is merged into their table after this many commits.
 
 At 48 changed leaves per commit, the journal stays below 400 KB, which takes milliseconds to read at startup.
 """
@@ -31,21 +34,27 @@ _EMPTY = array("Q", bytes(_CHUNK.size))
 
 
 class LeafSums:
-    """Tracks the committed hash tree leaf sums and generates the SQL that stores them. Used by the writer thread."""
+    """Tracks the committed checksums of the hash tree's leaves, and generates the SQL that stores them.
+
+    Only the writer thread uses this class.
+    """
 
     def __init__(self) -> None:
         self.are_corrupt = False
-        """True if the stored leaf sums are corrupt. They are then ignored until a commit replaces all of them."""
+        """True if the stored checksums of the hash tree's leaves are corrupt. They are ignored until a commit replaces
+        them all.
+        """
         self._chunks: dict[int, array[int]] = {}
         self._changed: dict[int, int] = {}
-        """Committed leaf sums that are stored in the leaf journal or the state journal, but not yet in the chunks."""
+        """The hash tree's leaf checksums that are committed to a journal, but not yet merged into their own table."""
         self._journal_length = 0
 
     def read(self, connection: sqlite3.Connection, state_journal_changes: Mapping[int, bytes]) -> None:
-        """Load the leaf sums from the database. One checksum mismatch marks all of them as corrupt.
+        """Load the hash tree's leaf checksums from the database. If any stored row is corrupt, all of them count as
+        corrupt.
 
-        `state_journal_changes` has the encoded leaf changes that are stored in the state journal, by commit sequence.
-        Raises sqlite3.Error.
+        `state_journal_changes` holds further leaf changes, which were stored in the journal of recent writes. They are
+        encoded, and indexed by commit number. Raises sqlite3.Error.
         """
         changes = dict(state_journal_changes)
         flushed_up_to = 0
@@ -67,7 +76,7 @@ class LeafSums:
             self._changed.clear()
 
     def current(self) -> dict[int, int]:
-        """Return the committed sum of each non-empty hash tree leaf, by leaf number."""
+        """Return the committed checksum of each non-empty hash tree leaf, by leaf number."""
         sums = {
             chunk * LEAVES_PER_CHUNK + offset: total
             for chunk, totals in self._chunks.items()
@@ -78,7 +87,7 @@ class LeafSums:
     def statements(
         self, sequence: int, changes: Mapping[int, int], *, replaces_all: bool, in_state_journal: bool, flush: bool
     ) -> Iterator[schema.Statement]:
-        """Yield the SQL statements that store the leaf changes of one commit.
+        """Yield the SQL statements that store one commit's changes to the hash tree's leaf checksums.
 
         Args:
             sequence: The commit's sequence number.
@@ -105,7 +114,9 @@ class LeafSums:
     def on_committed(
         self, changes: Mapping[int, int], *, replaces_all: bool, in_state_journal: bool, flush: bool
     ) -> None:
-        """Update the leaf sums in memory after the transaction from the last statements() call has committed."""
+        """Update the in-memory copy of the hash tree's leaf checksums, after the transaction that stored them has
+        committed.
+        """
         if replaces_all:
             self._chunks = _apply_changes({}, changes)
             self._changed.clear()
@@ -121,21 +132,22 @@ class LeafSums:
 
 
 def pack_leaf_changes(changes: Mapping[int, int]) -> bytes:
-    """Encode changed leaf numbers and their sums for a journal entry."""
+    """Encode the numbers and new checksums of changed hash tree leaves for a journal entry."""
     return struct.pack(f"<{2 * len(changes)}Q", *changes.keys(), *changes.values())
 
 
 def _reset_journal(sequence: int) -> Iterator[schema.Statement]:
-    """Yield statements that clear the leaf journal and record that the chunks include all commits up to `sequence`.
+    """Yield the SQL that clears the journal of hash tree changes, once they are merged into the hash tree's table.
 
-    The recorded sequence tells startup which leaf changes in the state journal to skip.
+    The SQL also records that the table includes all commits up to `sequence`, so that startup does not replay their
+    changes.
     """
     yield schema.CLEAR_TREE_JOURNAL, ()
     yield schema.ADD_TO_TREE_JOURNAL, (sequence, b"", blob_checksum(sequence, b""))
 
 
 class _ChecksumMismatch(Exception):
-    """A stored row of hash tree leaf sums does not match its checksum."""
+    """A stored row of hash tree leaves does not match its checksum."""
 
 
 def _verify(number: int, content: bytes, checksum: int) -> bytes:
@@ -154,7 +166,9 @@ def _unpack_leaf_changes(changes: bytes) -> Iterator[tuple[int, int]]:
 
 
 def _apply_changes(chunks: Mapping[int, array[int]], changes: Mapping[int, int]) -> dict[int, array[int]]:
-    """Return updated copies of the chunks of leaf sums that `changes` affects."""
+    """Apply changed hash tree leaf checksums to the fixed-size chunks in which they are stored. Return the updated
+    copies.
+    """
     merged: dict[int, array[int]] = {}
     for leaf, total in changes.items():
         number, offset = divmod(leaf, LEAVES_PER_CHUNK)

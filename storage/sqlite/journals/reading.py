@@ -1,4 +1,6 @@
-"""Functions that read and replay the state journal. They raise CorruptJournalEntry, TypeError or sqlite3.Error."""
+"""Functions that read and replay the journal of recent writes. They raise CorruptJournalEntry, TypeError or
+sqlite3.Error.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ from kvstore.storage.sqlite.journals.state_journal import decode_entry
 
 
 def read_slots(connection: sqlite3.Connection) -> tuple[JournalSlots, Iterator[tuple[int, bytes]]]:
-    """Return the state journal's slots, and an iterator over the (number, content) of its live entries in order."""
+    """Read the journal of recent writes from the database.
+
+    Return its reusable rows, and an iterator over the (number, content) of the entries that are not obsolete, in order.
+    """
     found: list[tuple[int, JournalSlot]] = []
     obsolete_up_to = 0
     for row, entry in connection.execute(schema.SELECT_STATE_JOURNAL):
@@ -34,7 +39,9 @@ def read_slots(connection: sqlite3.Connection) -> tuple[JournalSlots, Iterator[t
 
 
 def replay(entries: Iterable[tuple[int, bytes]]) -> tuple[dict[bytes, ReplicaState], dict[int, bytes]]:
-    """Apply journal entries in order. Return the resulting state of each key, and each entry's encoded leaf changes."""
+    """Apply journal entries in order. Return the resulting state of each key, and each entry's encoded hash tree
+    changes.
+    """
     journalled: dict[bytes, ReplicaState] = {}
     leaves: dict[int, bytes] = {}
     for number, content in entries:

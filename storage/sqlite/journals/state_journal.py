@@ -33,9 +33,9 @@ from kvstore.storage.sqlite.journals.journal_slots import JournalSlot, JournalSl
 from kvstore.storage.sqlite.journals.leaf_sums import pack_leaf_changes
 
 ROWS_MIN = 8
-"""A transaction with fewer states than this writes rows directly, because a journal entry would cost as much."""
+"""A transaction that changes fewer keys than this updates their rows directly. A journal entry would cost as much."""
 SMALL_COMMITS_MAX = 64
-"""After this many small transactions, small transactions are journalled too.
+"""After this many small transactions, even small ones append to the journal instead of updating their rows.
 
 A journal entry takes one statement where a row takes five, which lowers the latency for a client that sends one write
 at a time. The count restarts when the table is read, so a workload that alternates writes and listings does not pay for
@@ -46,15 +46,18 @@ VALUE_BYTES_MAX = 2_048
 ENTRY_BYTES_MAX = 1024 * 1024
 """A batch that would need a larger journal entry than this is a bulk load, and its rows are written directly."""
 FLUSH_ROWS = 16_384
-"""The journal is flushed when it holds this many states. This bounds its memory use."""
+"""The journal of recent writes is flushed to the table when it holds this many keys. This bounds its memory use."""
 FLUSH_BYTES = 16 * 1024 * 1024
-"""The journal is flushed when its entries reach this many bytes. This bounds its memory use."""
+"""The journal of recent writes is flushed to the table when it reaches this many bytes. This bounds its memory use."""
 FLUSH_STEP = 384
-"""The most journalled rows that one transaction flushes. This adds about 2 ms, shared by all writes in the batch."""
+"""The most rows that one transaction copies from the journal to the table. This adds about 2 ms to the commit."""
 FLUSH_STEP_MIN = 16
-"""The number of journalled rows that even the smallest transaction flushes, so that a flush always makes progress."""
+"""Even the smallest transaction copies this many rows from the journal to the table, so that a flush makes progress."""
 FLUSH_ROWS_PER_STATE = 8
-"""A transaction flushes at most this many journalled rows per state in its batch, which keeps small commits fast."""
+"""For each key that a transaction writes, it copies at most this many older rows from the journal to the table.
+
+This keeps small commits fast.
+"""
 FLUSH_AFTER_S = 4.0
 """The journal is flushed after this long without a new entry, so that a restart has little to replay.
 
@@ -72,25 +75,31 @@ decode_entry = msgspec.msgpack.Decoder(tuple[JournalEntry, bytes]).decode
 class CommitPlan(msgspec.Struct, gc=False):
     """Says which key states one transaction writes to the records table and which to the state journal.
 
-    The transaction writes the flushed rows first, then the direct rows, the deletions and the journal entry.
+    The transaction first copies older journalled writes to the table. It then writes the rows that bypass the journal,
+    the deletions, and finally the new journal entry.
     """
 
     number: int
     """The number of the journal entry, which is the sequence number of its commit."""
     journalled: Mapping[bytes, ReplicaState]
-    """The states that are written to the journal entry."""
+    """The new key states that this transaction stores in its journal entry instead of in the records table."""
     superseded: list[bytes]
-    """Journalled keys whose rows this transaction writes or deletes directly. The entry cancels their older states."""
+    """The keys that are in the journal, but whose table rows this transaction writes or deletes directly.
+
+    The new journal entry marks their older journalled states as void.
+    """
     encoded: bytes
     """The encoded journal entry, or empty bytes if the transaction writes no entry."""
     direct: list[tuple[bytes, ReplicaState]]
-    """The states of the batch that bypass the journal and are written to the records table."""
+    """The new key states that bypass the journal and are written directly to the records table."""
     flushed: list[tuple[bytes, ReplicaState]]
-    """Older journalled states that this transaction writes to the records table."""
+    """The key states from earlier commits that this transaction copies from the journal to the records table."""
     flush_progress: int
-    """The number of keys by which this transaction advances the current flush."""
+    """The number of keys that this transaction completes in the ongoing flush of the journal to the records table."""
     obsolete_up_to: int
-    """If this transaction completes a flush, the number of the last journal entry that becomes obsolete. Otherwise 0.
+    """The number of the last journal entry that is no longer needed after this transaction.
+
+    This is 0 unless the transaction finishes flushing the journal to the records table.
     """
     clears_journal: bool
     """True if the journal has no live entries after this transaction, so all its rows can be deleted."""
@@ -104,7 +113,8 @@ class StateJournal:
     def __init__(
         self, states: Mapping[bytes, ReplicaState], last: int, slots: JournalSlots, jitter: float = 1.0
     ) -> None:
-        """Start from the states that were replayed from disk, the number of the last entry, and the journal's slots.
+        """Create the journal from the key states replayed from disk, the number of the last entry, and its reusable
+        rows.
 
         `jitter` scales the row and byte thresholds that start a flush.
         """
@@ -114,7 +124,8 @@ class StateJournal:
         self._active = dict(states)
         self._flushing: dict[bytes, ReplicaState] = {}
         self._flush_keys: list[bytes] = []
-        """The keys of the current flush in hash order. Those before `_flush_position` have been written to the table.
+        """The keys that are being copied from the journal to the table, in hash order. Those before `_flush_position`
+        are done.
         """
         self._flush_position = 0
         self.last = last
@@ -122,16 +133,20 @@ class StateJournal:
         self._bytes = 0
         """The total size of the journal entries that were written since the last flush began."""
         self._flush_boundary = 0
-        """The number of the last journal entry that the current flush covers, or 0 if no flush is in progress."""
+        """The number of the last journal entry that is being flushed to the table, or 0 if no flush is in progress."""
         self._active_promise_min = min((state.promised for state in states.values()), default=BALLOT_MAX)
-        """A lower bound for the promised ballots of the active states."""
+        """A lower bound for the ballots promised in Paxos for the keys that were journalled since the last flush began.
+        """
         self._flushing_promise_min = BALLOT_MAX
-        """A lower bound for the promised ballots of the states that are being flushed."""
+        """A lower bound for the ballots promised in Paxos for the keys that are being flushed from the journal to the
+        table.
+        """
         self._obsolete_up_to = 0
         self._small_commits = 0
         self.is_write_blocked = False
-        """True if the last transaction was rolled back, usually on a full disk. Flushing pauses until a commit
-        succeeds.
+        """True if the last transaction was rolled back, usually on a full disk.
+
+        The journal is then not flushed to the table until a commit succeeds.
         """
 
     def __len__(self) -> int:
@@ -157,7 +172,7 @@ class StateJournal:
         return self._flushing | self._active
 
     def may_promise_up_to(self, ballot: int) -> bool:
-        """Return True if some journalled state may have a promised ballot of at most `ballot`."""
+        """Return True if the journal may hold a key whose Paxos promise is at or below `ballot`."""
         return min(self._active_promise_min, self._flushing_promise_min) <= ballot
 
     def request_flush(self) -> None:
@@ -178,7 +193,10 @@ class StateJournal:
         self._active_promise_min = BALLOT_MAX
 
     def plan(self, batch: StorageBatch, sequence: int) -> CommitPlan:
-        """Decide how the commit with this sequence number stores `batch`, and which journalled rows it also flushes."""
+        """Decide which keys of `batch` go to the journal and which go directly to the table in this commit.
+
+        Also choose the older journalled writes that the commit copies to the table.
+        """
         if len(self._active) >= self._rows_max or self._bytes >= self._bytes_max:
             self._start_flush()
         self._small_commits += 0 < len(batch.states) < ROWS_MIN and not self.is_write_blocked
@@ -208,14 +226,16 @@ class StateJournal:
         return plan
 
     def on_rolled_back(self, plan: CommitPlan) -> None:
-        """Free the plan's journal slot and pause flushing, after the plan's transaction was rolled back."""
+        """After a rollback, free the row that was reserved for the transaction's journal entry, and pause journal
+        flushing.
+        """
         self.is_write_blocked = True
         self._small_commits = 0  # A deletion frees space only if it replaces its row.
         if plan.slot is not None:
             self._slots.release(plan.slot)
 
     def on_committed(self, plan: CommitPlan) -> None:
-        """Update the journalled states in memory after the plan's transaction has committed."""
+        """Update the in-memory copy of the journal after the planned transaction has committed."""
         self.is_write_blocked = False
         if plan.slot is not None:
             self._slots.mark_written(plan.number, plan.slot)
@@ -247,7 +267,7 @@ class StateJournal:
 def _split_states(
     states: Mapping[bytes, ReplicaState], is_journalled: Callable[[bytes], bool], *, prefers_journal: bool
 ) -> tuple[Mapping[bytes, ReplicaState], Mapping[bytes, ReplicaState]]:
-    """Split a batch's states into those that go to the journal and those that are written directly as rows."""
+    """Split the key states of a batch into those that go to the journal and those that are written directly as rows."""
     if prefers_journal and _are_small(states.values()):
         return states, {}
     journalled = {

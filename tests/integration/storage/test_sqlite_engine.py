@@ -165,11 +165,11 @@ async def test_corrupt_displaced_write_raises_an_error(tmp_path: Path) -> None:
     [
         (f"PRAGMA user_version = {schema.MEMBERS_CHANGED_VERSION + 1}", "newer release"),
         ("PRAGMA application_id = 7", "another program's database"),
-        ("UPDATE folder SET commit_sequence = 1000", "commit sequence .* does not match its checksum"),
-        ("UPDATE folder SET incarnation = 'other'", "incarnation .* does not match its checksum"),
+        ("UPDATE folder SET commit_sequence = 1000", "commit count does not match its checksum"),
+        ("UPDATE folder SET incarnation = 'other'", "data directory's id .* does not match its checksum"),
         ("DELETE FROM folder", "does not match its checksum"),
-        ("UPDATE facts SET value = x'00'", "the metadata entry 'cluster' .* does not match its checksum"),
-        ("UPDATE facts SET checksum = 'text'", "the metadata entry 'cluster' .* does not match its checksum"),
+        ("UPDATE facts SET value = x'00'", "the metadata entry 'cluster' does not match its checksum"),
+        ("UPDATE facts SET checksum = 'text'", "the metadata entry 'cluster' does not match its checksum"),
         ("DROP TABLE facts", "Cannot use"),
     ],
 )

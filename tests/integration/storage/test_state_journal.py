@@ -367,7 +367,7 @@ async def test_corrupt_journal_entry_prevents_startup(tmp_path: Path, corrupt_sq
     with sqlite3.connect(killed / "kvstore.db") as database:
         database.execute(f"UPDATE state_journal SET entry = {corrupt_sql}")
     database.close()
-    with pytest.raises(DataDirectoryCorrupt, match="state journal"):
+    with pytest.raises(DataDirectoryCorrupt, match="journal of recent writes"):
         await open_engine(killed)
 
 

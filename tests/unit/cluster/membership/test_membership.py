@@ -99,5 +99,5 @@ def test_subset_of_copies_forms_a_cluster_only_if_it_holds_every_partition() -> 
         topology_from_copies(five, "c", NEW_ADDRESSES, 3)
     with pytest.raises(ValueError, match="--replicas 3"):
         topology_from_copies(known, "c", NEW_ADDRESSES, 2)
-    with pytest.raises(ValueError, match="copies must keep their node names"):
+    with pytest.raises(ValueError, match="copied data directories must keep their node names"):
         topology_from_copies(known, "c", {"test": ("127.0.0.1", 1)}, 3)
