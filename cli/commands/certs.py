@@ -28,7 +28,7 @@ def _parse_name(text: str) -> str:
     try:
         return parse_name(text)
     except ValueError as error:
-        raise ValueError(f"{text!r} is not a valid name; it must be {error}") from None
+        raise ValueError(f"{text!r} is not a valid name; {error}") from None
 
 
 def _parse_host(text: str) -> str:

@@ -105,7 +105,7 @@ def _parse_root_token_file(text: str) -> Any:
     try:
         return next(setting for setting in SETTINGS if setting.name == "root_token_file").read(text)
     except ValueError as expected:
-        raise ValueError(f"{redact_path(text)} is invalid: it must be {expected}") from None
+        raise ValueError(f"{redact_path(text)} is invalid: {expected}") from None
 
 
 @click.command("dev")

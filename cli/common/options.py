@@ -142,7 +142,7 @@ class NewPath(click.Path):
         try:
             path = str(any_path(str(value)))
         except ValueError as expected:
-            self.fail(f"got {str(value)!r}, but it must be {expected}", param, ctx)
+            self.fail(f"got {str(value)!r}, but {expected}", param, ctx)
         if (character := suspicious_path_part(path)) is not None:
             note(f"kvstore: {path!r} does not exist yet; check that the {character!r} in the path is intended")
         return super().convert(path, param, ctx)

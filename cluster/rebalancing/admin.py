@@ -113,7 +113,10 @@ class MembershipAdmin:
         """
         topology, current = await self._update_register()
         if not current.staged:
-            raise ChangeRefused("Nothing is staged. Stage a step first, for example with `kvstore cluster join NAME`")
+            raise ChangeRefused(
+                "Nothing is staged, so there is no membership change to commit. Stage one first, for example with "
+                "`kvstore cluster join NAME`"
+            )
         await poll_until(lambda: not self._down_members(topology), DOWN_GRACE_S)
         plan, first = await self._plan(topology, current.staged)
         if first is None or plan.refusals:

@@ -173,7 +173,7 @@ class PartitionStream:
         available = self._peer_health.readable(node_ids)
         if not self.has_required_replicas(partition, available):
             absent = ", ".join(self._topology.names(set(node_ids) - set(available)))
-            raise _StreamBlocked(f"{absent}: down or unhealthy, but needed to copy the moving partitions")
+            raise _StreamBlocked(f"{absent}: down or unhealthy, but needed to copy partitions to their new replicas")
         request = ListPartition(
             partition, self.checkpoint.reached.get(partition), self._throttle.begin_step() * LISTED_PER_STEP
         )
@@ -223,7 +223,9 @@ class PartitionStream:
     async def _fetch(self, source: int, fetch: FetchStates) -> list[ReplicaState | None]:
         fetched = (await self._require_replies([source], fetch, FetchStatesReply))[source]
         if crc32(fetched.states) != fetched.checksum:
-            raise _StreamBlocked(f"{self._topology.name_of(source)}: its data arrived with a wrong checksum; retrying")
+            raise _StreamBlocked(
+                f"{self._topology.name_of(source)}: its partition data arrived with a wrong checksum; retrying"
+            )
         return _decode_states(fetched.states)
 
     async def _resolve(self, losing: list[int], key: bytes) -> None:
@@ -240,7 +242,9 @@ class PartitionStream:
         context.submit(key, change, self._topology.majority, deadline_s, partial(set_result_once, outcome))
         if not isinstance(await outcome, WriteOk | ReadBackResult):
             names = ", ".join(self._topology.names(self._topology.replicas_of(key)))
-            raise _StreamBlocked(f"{names}: too few of these replicas accept writes to resolve a key that differs")
+            raise _StreamBlocked(
+                f"{names}: too few of these replicas accept writes, so they cannot agree on the value of a key"
+            )
 
     async def _require_replies(
         self, node_ids: Iterable[int], request: PeerRequest, reply_type: type[Reply]
@@ -251,7 +255,9 @@ class PartitionStream:
         for node_id, reply in replies.items():
             if not isinstance(reply, reply_type):
                 reason = reply.reason if isinstance(reply, Unhealthy) else "it does not reply"
-                raise _StreamBlocked(f"{self._topology.name_of(node_id)}: {reason}")
+                raise _StreamBlocked(
+                    f"{self._topology.name_of(node_id)}: a request to copy a partition failed ({reason})"
+                )
             granted[node_id] = reply
         return granted
 

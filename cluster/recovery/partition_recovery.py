@@ -140,7 +140,7 @@ class PartitionRecovery:
             keys = progress.keys_fetched + progress.keys_settled
             done = f". {progress.partitions_done} of {progress.partitions} partitions are done, {keys} keys copied"
         reasons = sorted(set(self._wait_reasons.values()))
-        waiting = f". Waiting {reasons[0]}" if reasons else ""
+        waiting = f". {reasons[0]}" if reasons else ""
         return (
             f"this node has lost state and is recovering from the other replicas. Cause: {self._reason}{done}{waiting}"
         )
@@ -198,7 +198,7 @@ class PartitionRecovery:
             return False
         except Exception as error:
             log.exception("Recovery of a partition failed; retrying", partition=partition)
-            self._wait_reasons[partition] = f"to retry partition {partition}, which failed: {error}"
+            self._wait_reasons[partition] = f"Waiting to retry partition {partition}, which failed: {error}"
             return False
         return True
 
@@ -232,7 +232,7 @@ class PartitionRecovery:
         """
         responded = [node_id for node_id in others if node_id in self._peer_ballots]
         if not self._rounds.quorum_check(partition)(responded):
-            raise _RecoveryBlocked(self._missing_names(others, responded, "for a heartbeat reply from"))
+            raise _RecoveryBlocked(self._missing_names(others, responded, "Waiting for a heartbeat reply from"))
         if self._recovery_ballot == NONE or any(
             self._peer_ballots[node_id] >= self._recovery_ballot for node_id in responded
         ):
@@ -256,7 +256,7 @@ class PartitionRecovery:
             if isinstance(reply, PromiseRaised)
         }
         if not self._rounds.quorum_check(partition)(granted):
-            raise _RecoveryBlocked(self._missing_names(others, granted, "for a promise from"))
+            raise _RecoveryBlocked(self._missing_names(others, granted, "Waiting for a promise from"))
         watermark = max(
             (*(reply.watermark for reply in granted.values()), self._watermarks.gc_watermarks.get(partition, NONE))
         )
@@ -271,7 +271,7 @@ class PartitionRecovery:
         pages = [reply for reply in replies if isinstance(reply, InventoryReply)]
         if len(pages) < len(sources):
             raise _RecoveryBlocked(
-                f"for {' and '.join(self._topology().names(sources))} to list the keys of partition {partition}"
+                f"Waiting for {' and '.join(self._topology().names(sources))} to list the keys of partition {partition}"
             )
         end = common_end(pages)
         own = record_identities(await self._own_rows(partition, after, end), end)
@@ -289,7 +289,7 @@ class PartitionRecovery:
             resolved = await asyncio.gather(*(self._resolve(partition, key, ballot) for key in batch))
             if not all(resolved):
                 key = batch[resolved.index(False)]
-                raise _RecoveryBlocked(f"for enough other replicas to agree on key {key!r}")
+                raise _RecoveryBlocked(f"Waiting for enough other replicas to agree on key {key!r}")
         self.progress.keys_kept += len(plan.to_keep)
         return end
 

@@ -106,14 +106,14 @@ def parse_name(text: str) -> str:
     """Validate the name of a node, a cluster or a zone, and return it."""
     if 0 < len(text) <= NAME_CHARACTERS_MAX and text[0] in _NAME_FIRST and _NAME_REST.issuperset(text):
         return text
-    raise ValueError("1 to 63 characters from a-z, 0-9, '.' and '-', beginning with a letter or digit")
+    raise ValueError("a name must be 1 to 63 characters from a-z, 0-9, '.' and '-', beginning with a letter or digit")
 
 
 def parse_address(text: str, port_min: int = 1) -> HostPort:
     """Parse HOST:PORT. An IPv6 host must be in brackets."""
     host, colon, port = text.rpartition(":")
     if not colon or not (port.isascii() and port.isdigit() and len(port) <= 5 and port_min <= int(port) <= 65535):
-        raise InvalidSyntax(f"HOST:PORT with a port from {port_min} to 65535", "127.0.0.1:7001")
+        raise InvalidSyntax(f"the address must be HOST:PORT with a port from {port_min} to 65535", "127.0.0.1:7001")
     return HostPort(parse_host(host), int(port))
 
 
@@ -167,15 +167,15 @@ def _parse_endpoint(text: str, scheme: str) -> str:
     authority, _, path = address.partition("/")
     try:
         if scheme.lower() not in {"http", "https"}:
-            raise InvalidSyntax(f"a URL that starts with https:// or http://, not {scheme}://")
+            raise InvalidSyntax(f"the address must be a URL that starts with https:// or http://, not {scheme}://")
         if any(sign in user for sign in "/?#"):
-            raise InvalidSyntax("a URL in whose password the characters / ? # are written as %2F %3F %23")
+            raise InvalidSyntax("the characters / ? # in the password of a URL must be written as %2F %3F %23")
         if path.strip("/") or any(sign in address for sign in "?#%"):
-            raise InvalidSyntax("HOST:PORT without a path, query, fragment or percent sign")
+            raise InvalidSyntax("the address must be HOST:PORT without a path, query, fragment or percent sign")
         return f"{scheme.lower()}://{user}{at}{_parse_authority(authority)}"
     except InvalidSyntax as error:
         redacted = re.sub(r"(?<=[?#]).+", "...", text.replace(f"{user}{at}", "", 1))  # A query may contain a token.
-        raise InvalidEndpoint(f"Invalid address {redacted!r}: it must be {error.expected}", error.example) from None
+        raise InvalidEndpoint(f"Invalid address {redacted!r}: {error.expected}", error.example) from None
 
 
 def without_user(endpoint: str) -> str:
@@ -198,8 +198,8 @@ def _parse_authority(text: str) -> str:
     if len(candidates) == 1:
         return candidates[0]
     if candidates:
-        raise InvalidSyntax(" or ".join(candidates))
-    raise InvalidSyntax("an IPv6 address in brackets", "[::1]:7001")
+        raise InvalidSyntax(f"the IPv6 address is ambiguous, and must be {' or '.join(candidates)}")
+    raise InvalidSyntax("the host must be an IPv6 address in brackets", "[::1]:7001")
 
 
 def parse_host(text: str) -> str:
@@ -208,10 +208,10 @@ def parse_host(text: str) -> str:
         try:
             return str(ipaddress.IPv6Address(text[1:-1]))
         except ValueError:
-            raise InvalidSyntax("a valid IPv6 address inside the brackets", "[::1]") from None
+            raise InvalidSyntax("the host must have a valid IPv6 address inside the brackets", "[::1]") from None
     host = text.lower()
     if not 0 < len(host) <= HOST_CHARACTERS_MAX or not _HOST.issuperset(host):
-        raise InvalidSyntax("a valid host name or IP address (IPv6 goes in brackets, like [::1])")
+        raise InvalidSyntax("the host must be a valid host name or IP address (IPv6 goes in brackets, like [::1])")
     return host
 
 
@@ -220,7 +220,9 @@ def parse_members(text: str) -> tuple[MemberAddress, ...]:
     members = tuple(_parse_member(part.strip()) for part in text.split(","))
     for field, values in (("name", [m.name for m in members]), ("address", [str(m.peer) for m in members])):
         for duplicate in sorted({value for value in values if values.count(value) > 1}):
-            raise ValueError(f"a list with each {field} once, but {duplicate} appears {values.count(duplicate)} times")
+            raise ValueError(
+                f"the member list must have each {field} once, but {duplicate} appears {values.count(duplicate)} times"
+            )
     return members
 
 
@@ -228,7 +230,9 @@ def _parse_member(text: str) -> MemberAddress:
     name, equals, rest = map(str.strip, text.partition("="))
     address, at, zone = map(str.strip, rest.partition("@"))
     if not equals:
-        raise ValueError(f"NAME=HOST:PORT or NAME=HOST:PORT@ZONE for each member, separated by commas, not {text!r}")
+        raise ValueError(
+            f"the members must be given as NAME=HOST:PORT or NAME=HOST:PORT@ZONE, separated by commas, not {text!r}"
+        )
     try:
         peer = parse_address(address)
         return MemberAddress(parse_name(name), peer.host, peer.port, parse_name(zone) if at else "")

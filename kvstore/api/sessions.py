@@ -36,7 +36,8 @@ class SessionVersions:
             self._by_digest: dict[bytes, int] = dict(_ENTRY.iter_unpack(packed))
         except (ValueError, struct.error):
             raise ValueError(
-                f"it is not a valid session; send the {HEADER} value of the last response, or `{NEW}` to start one"
+                f"it is not a valid session token; send the {HEADER} header of the last response, "
+                f"or `{NEW}` to start a session"
             ) from None
 
     def __str__(self) -> str:

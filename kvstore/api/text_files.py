@@ -34,7 +34,7 @@ def read_text(path: Path) -> str:
         try:
             content = gzip.decompress(content)
         except (OSError, EOFError, zlib.error) as error:
-            raise ValueError(f"it is a corrupt gzip file ({error}); copy the file again") from None
+            raise ValueError(f"the file is a corrupt gzip file ({error}); copy it again") from None
     decoder = codecs.getincrementaldecoder(json.detect_encoding(content))()
     try:
         text = decoder.decode(content)
@@ -50,8 +50,8 @@ def read_token(path: Path) -> str:
     token = strip_quotes(read_text(path))
     if not re.fullmatch(f"[!-~]{{{SECRET_BYTES_MIN},{TOKEN_CHARACTERS_MAX}}}", token):
         raise ValueError(
-            f"a token must be one line of {SECRET_BYTES_MIN} to {TOKEN_CHARACTERS_MAX} ASCII characters without "
-            "spaces, such as the output of `openssl rand -hex 32`"
+            f"an access token must be one line of {SECRET_BYTES_MIN} to {TOKEN_CHARACTERS_MAX} ASCII characters "
+            "without spaces, such as the output of `openssl rand -hex 32`"
         )
     return token
 
@@ -72,6 +72,6 @@ def read_toml(path: Path) -> dict[str, Any]:
         line = text.split("\n")[int(number[1]) - 1] if number else text.rstrip().rpartition("\n")[2]
         line = re.sub(r"(?i)((?:token|secret|key)[\w-]*\W+).*", r"\1...", line)
         raise ValueError(
-            f'it is not valid TOML: {error}, in {line.strip()!r}. Strings need quotes, as in name = "n1", and a '
+            f'the file is not valid TOML: {error}, in {line.strip()!r}. Strings need quotes, as in name = "n1", and a '
             "boolean is true or false"
         ) from None

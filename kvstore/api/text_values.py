@@ -56,7 +56,7 @@ def whole_number(lowest: int, highest: int) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if re.fullmatch(r"\d+(_\d+)*", text, re.ASCII) and len(text) <= 15 and lowest <= int(text) <= highest:
             return int(text)
-        raise ValueError(f"a whole number from {lowest} to {highest}")
+        raise ValueError(f"the value must be a whole number from {lowest} to {highest}")
 
     return parse
 
@@ -71,7 +71,9 @@ def size(lowest: int, highest: int) -> Callable[[str], int]:
             if count == int(count) and lowest <= count <= highest:
                 return int(count)
         examples = [example for example, count in _BYTES_EXAMPLES.items() if lowest <= count <= highest][:3]
-        raise ValueError(f"a size from {lowest} to {highest} bytes, such as {_join_with_or(examples)}")
+        raise ValueError(
+            f"the value must be a size from {lowest} to {highest} bytes, such as {_join_with_or(examples)}"
+        )
 
     return parse
 
@@ -89,7 +91,8 @@ def seconds(lowest: float, highest: float) -> Callable[[str], float]:
         if lowest <= found <= highest:
             return found
         raise ValueError(
-            f"a number of seconds from {lowest:g} to {highest:g}, such as 2 or {0.5 if lowest <= 0.5 else 2.5}"
+            f"the value must be a number of seconds from {lowest:g} to {highest:g}, "
+            f"such as 2 or {0.5 if lowest <= 0.5 else 2.5}"
         )
 
     return parse
@@ -101,7 +104,7 @@ def one_of(*words: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if text.lower() in words:
             return text.lower()
-        raise ValueError("one of " + ", ".join(words))
+        raise ValueError("the value must be one of " + ", ".join(words))
 
     return parse
 
@@ -110,7 +113,7 @@ def switch(text: str) -> bool:
     """Parse a boolean, written for example as true or false, yes or no, on or off, or 1 or 0."""
     if text.lower() in _SWITCH:
         return _SWITCH[text.lower()]
-    raise ValueError("true or false")
+    raise ValueError("the value must be true or false")
 
 
 def any_path(text: str) -> Path:
@@ -123,7 +126,7 @@ def any_path(text: str) -> Path:
         return Path(text)
     expanded = os.path.expanduser(strip_quotes(text))
     if not expanded or "\0" in expanded:
-        raise ValueError("the path of a file or directory")
+        raise ValueError("the value must be the path of a file or directory")
     return Path(expanded)
 
 
@@ -131,7 +134,7 @@ def path(text: str) -> Path:
     """Parse a path like any_path(), but reject a new path that looks like a mistake in a settings file."""
     expanded = any_path(text)
     if (sign := suspicious_path_part(text)) is not None:
-        raise ValueError(f"a path without {sign!r}, or a path that already exists")
+        raise ValueError(f"the value must be a path without {sign!r}, or a path that already exists")
     return expanded
 
 
@@ -152,9 +155,11 @@ def secret(text: str) -> bytes:
         with path(text).open("rb") as file:
             content = file.read(SECRET_BYTES_MAX + 1)
     except OSError as error:
-        raise ValueError(f"a file that can be read ({error.strerror})") from None
+        raise ValueError(f"the secret file must be a file that can be read ({error.strerror})") from None
     if not SECRET_BYTES_MIN <= len(content.strip()) <= SECRET_BYTES_MAX:
-        raise ValueError(f"a file with {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes in it, the same on every node")
+        raise ValueError(
+            f"the secret file must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes in it, the same on every node"
+        )
     return content.strip()
 
 

@@ -41,8 +41,9 @@ def invalid_parameter(name: str, reason: str, code: str = "bad-parameter") -> Ba
 def text(name: str, encoded: bytes, bytes_max: int, *, bytes_min: int = 1, code: str = "bad-parameter") -> bytes:
     """Check that `encoded` is UTF-8 without NUL and has an allowed length, and return it unchanged."""
     if (problem := _text_problem(encoded, bytes_min, bytes_max)) is not None:
-        rule = f"must be {bytes_min} to {bytes_max:,} bytes of UTF-8 without NUL"
-        raise invalid_parameter(name, f"it {rule}, but it {problem}", code)
+        raise invalid_parameter(
+            name, f"the text must be {bytes_min} to {bytes_max:,} bytes of UTF-8 without NUL, but it {problem}", code
+        )
     return encoded
 
 
@@ -95,7 +96,7 @@ def _header_value(name: str, value: str, length_min: int, length_max: int) -> st
     """Check that text is safe to send in an HTTP header. The text may be a secret, so the error does not quote it."""
     if length_min <= len(value) <= length_max and value.isascii() and value.isprintable():
         return value
-    raise invalid_parameter(name, f"it must be {length_min} to {length_max} printable ASCII characters")
+    raise invalid_parameter(name, f"the value must be {length_min} to {length_max} printable ASCII characters")
 
 
 # -- numbers -----------------------------------------------------------------------------------------------------------
@@ -187,7 +188,7 @@ def addition(by: int, minimum: int | None, maximum: int | None) -> AddAction:
         if number is not None and abs(number) >= _COUNTER_BOUND:
             raise invalid_parameter(name, f"the number has more than {DIGITS_MAX:,} digits")
     if minimum is not None and maximum is not None and minimum > maximum:
-        raise invalid_parameter("min", "it must not be greater than max")
+        raise invalid_parameter("min", "the lower bound of an increment must not be greater than its upper bound, max")
     return AddAction(str(by), None if minimum is None else str(minimum), None if maximum is None else str(maximum))
 
 

@@ -18,20 +18,20 @@ if TYPE_CHECKING:
 
 
 def _text_type(name: str, parse: Callable[[str], object]) -> ParsedType:
-    """Return a click type that validates text with `parse`, whose ValueError must complete "it must be ..."."""
+    """Return a click type that validates text with `parse`, whose ValueError must say what valid input is."""
 
     def convert(text: str) -> str:
         try:
             return str(parse(text))
         except ValueError as expected:
-            raise ValueError(f"got {text!r}, but it must be {expected}") from None
+            raise ValueError(f"got {text!r}, but {expected}") from None
 
     return ParsedType(name, convert)
 
 
 def _parse_id(text: str) -> str:
     if not (text and text.isascii()):
-        raise ValueError("the id that `kvstore cluster plan` or `kvstore cluster recover` printed")
+        raise ValueError("the value must be the id that `kvstore cluster plan` or `kvstore cluster recover` printed")
     return text
 
 

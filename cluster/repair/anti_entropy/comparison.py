@@ -234,14 +234,16 @@ class ReplicaComparer:
         elif isinstance(request, CompareLeaves):
             partitions = [request.partition]
             if len(unpack(request.sums)) != LEAVES:
-                raise ValueError(f"invalid comparison request: a partition has exactly {LEAVES} leaves")
+                raise ValueError(f"invalid anti-entropy request: a partition's hash tree has exactly {LEAVES} leaves")
         else:
             unpack(request.digests)
             first = request.first
             last = request.first + request.count - 1
             partitions = [first // LEAVES]
             if not 1 <= request.count <= RUN_LEAVES or last // LEAVES != partitions[0]:
-                raise ValueError(f"invalid comparison request: it must cover 1 to {RUN_LEAVES} leaves of one partition")
+                raise ValueError(
+                    f"invalid anti-entropy request: it must cover 1 to {RUN_LEAVES} hash tree leaves of one partition"
+                )
         return next(filter(None, map(services.no_replica_reason, partitions)), None) or services.health.read_rejection()
 
     def _roots_reply(self, request: CompareRoots) -> PeerReply:

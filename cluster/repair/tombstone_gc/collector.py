@@ -147,7 +147,7 @@ class TombstoneCollector:
         is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)
         unavailable = [self._name(node_id) for node_id in members if not is_healthy(node_id)]
         if unavailable:
-            raise _GcBlocked(f"{', '.join(unavailable)} cannot take part (down or unhealthy)")
+            raise _GcBlocked(f"{', '.join(unavailable)} cannot take part in tombstone GC (down or unhealthy)")
 
     async def _send_barrier_request(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
         """Raise or confirm the GC barrier on all members, and return the number of purgeable rows that they report.
@@ -157,9 +157,11 @@ class TombstoneCollector:
         purgeable = 0
         for node_id, reply in (await self._broadcast(members, request, REPLY_TIMEOUT_S)).items():
             if not isinstance(reply, BarrierReply):
-                raise _GcBlocked(f"{self._name(node_id)} {_describe_failure(reply)}")
+                raise _GcBlocked(
+                    f"tombstone GC needs every member, but {self._name(node_id)} {_describe_failure(reply)}"
+                )
             if not reply.is_clear:
-                raise _GcBlocked(f"{self._name(node_id)}: {reply.reason}")
+                raise _GcBlocked(f"tombstone GC is blocked by node {self._name(node_id)}: {reply.reason}")
             purgeable += reply.purgeable
         return purgeable
 
@@ -171,16 +173,20 @@ class TombstoneCollector:
             PeerSession(services.context, node_id, services.node_id, ComparisonCounters()), [partition]
         )
         if found is None:
-            raise _GcBlocked(f"the comparison with {name} failed")
+            raise _GcBlocked(f"the comparison of replicas with node {name} failed")
         old = [
             difference
             for difference in found.differences
             if blocks_watermark([difference.local, difference.remote], watermark)
         ]
         if old:
-            raise _GcBlocked(f"{name} differs in {len(old)} keys older than the GC watermark, which need repair first")
+            raise _GcBlocked(
+                f"node {name} differs in {len(old)} keys, which must be repaired before tombstone GC can continue"
+            )
         if found.incomplete:
-            raise _GcBlocked(f"the comparison with {name} did not finish, usually because too many keys differ")
+            raise _GcBlocked(
+                f"the comparison of replicas with node {name} did not finish, usually because too many keys differ"
+            )
 
     async def _purge(self, node_ids: tuple[int, ...], purge: Purge) -> int:
         """Tell all replicas to purge their tombstones, and return the number of rows that this node purged.

@@ -86,14 +86,16 @@ def _parse_all(
             values[setting.name] = setting.read(text)
         except ValueError as requirement:
             shown = redact_path(text) if setting.is_secret else repr(text)
-            problems.append(f"Invalid value {shown} for {source}: it must be {requirement}")
+            problems.append(f"Invalid value {shown} for {source}: {requirement}")
     return values
 
 
 def _reject_unexpanded_variable(path: str) -> None:
     """Raise ValueError for a new path such as `$HOME/kv`, because env files and TOML files do not expand variables."""
     if strip_quotes(path).startswith("$") and not os.path.exists(path):
-        raise ValueError("a path that does not begin with '$', because variables are not expanded here")
+        raise ValueError(
+            "the value must be a path that does not begin with '$', because variables are not expanded here"
+        )
 
 
 def _read_variable(setting: Setting, environ: Mapping[str, str]) -> str | None:

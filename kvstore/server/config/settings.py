@@ -3,7 +3,8 @@
 The command line, the environment variables and the TOML file all use these definitions. For example, the setting
 `cache_bytes_max` is the flag `--cache-bytes-max`, the variable `KVSTORE_CACHE_BYTES_MAX` and the TOML key
 `cache_bytes_max`. Each value arrives as text and is converted by the setting's parser (see kvstore/api/text_values.py).
-For invalid text, a parser raises ValueError with a phrase that completes the sentence "it must be ...".
+For invalid text, a parser raises ValueError with a clause that describes valid input, such as "the value must be
+true or false".
 """
 
 # ruff: noqa: RUF009 - _setting() returns a dataclass field, not a default value that instances would share
@@ -79,7 +80,9 @@ def _parse_hosts(text: str) -> tuple[str, ...]:
     try:
         return tuple(map(parse_host, split_list(text))) if text else ()
     except ValueError:
-        raise ValueError("host names or IP addresses, separated by commas, without https:// and ports") from None
+        raise ValueError(
+            "the value must be host names or IP addresses, separated by commas, without https:// and ports"
+        ) from None
 
 
 def _parse_seeds(text: str) -> tuple[HostPort, ...]:
@@ -92,7 +95,7 @@ def _parse_zone(text: str) -> str:
 
 def _parse_url(text: str) -> str:
     if text and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/\S*)?", text):
-        raise ValueError("a URL such as http://collector:4318")
+        raise ValueError("the value must be a URL such as http://collector:4318")
     return text
 
 
@@ -105,9 +108,9 @@ def _parse_token_file(text: str) -> Path | None:
     try:
         return file if file and read_token(file) else None
     except OSError as error:
-        raise ValueError(f"a file that can be read ({error.strerror})") from None
+        raise ValueError(f"the token file must be a file that can be read ({error.strerror})") from None
     except ValueError as error:
-        raise ValueError(f"a file that contains a token ({error})") from None
+        raise ValueError(f"the value must be a file that contains a token ({error})") from None
 
 
 def _setting(

@@ -233,7 +233,7 @@ def _parse_field(field: str, text: str, parse: Callable[[str], T]) -> T:
     try:
         return parse(text)
     except ValueError as error:
-        raise invalid_parameter(field, f"{text!a:.80} is not valid; it must be {error}") from None
+        raise invalid_parameter(field, f"{text!a:.80} is not valid; {error}") from None
 
 
 def _optional_id(field: str, value: str | UnsetType) -> str | None:
