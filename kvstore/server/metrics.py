@@ -109,7 +109,7 @@ class Metrics(Collector):
         self.lock_requests = Counter(
             "kvstore_lock_requests", help_text, ("operation", "outcome"), registry=self._registry
         )
-        """Counts lock requests by outcome: `ok`, `gone` if the client disconnected, or the error code."""
+        """Counts lock requests by outcome: `ok`, `gone` (the client disconnected), or the error code."""
         help_text = "The time that clients waited to acquire a lock."
         self.lock_waits = Histogram(
             "kvstore_lock_wait_seconds", help_text, registry=self._registry, buckets=WAIT_BOUNDS_S

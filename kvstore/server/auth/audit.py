@@ -1,7 +1,8 @@
 """Writes the audit log, a file with one JSON object per line.
 
-Each line is passed to the operating system before the response is sent. Killing the node therefore loses no lines, but
-a power failure can. If the file cannot be written, the node keeps serving requests and counts the lost lines.
+Each audit line is passed to the operating system before the response is sent. Killing the node therefore loses no
+lines, but a power failure can. If the file cannot be written, the node keeps serving requests and counts the lost
+lines.
 """
 
 from __future__ import annotations

@@ -22,17 +22,19 @@ from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import ALL_PERMISSIONS, PermissionSet
 
 VALID_FOR_S = 4.0
-"""How long a node trusts the token table after starting to read it. Revocation is guaranteed within five seconds, which
-leaves one second for requests in progress.
+"""How long a node trusts its cached table of access tokens, counted from when it started to read the table. A revoked
+token must stop working within five seconds, and this value leaves one of them for requests in progress.
 """
 REFRESH_INTERVAL_S = 0.5
-"""The time between two reads of the token table. Several reads can fail before VALID_FOR_S has passed."""
+"""The time between two reloads of the access token table. The interval is short enough that several reloads can fail
+before the cached table expires.
+"""
 RETRY_S = 0.1
-"""The time before a failed read of the token table is retried."""
+"""The time before a failed read of the access token table is retried."""
 READ_TIMEOUT_S = 1.5
-"""The timeout for one read of the token table."""
+"""The timeout for one read of the access token table."""
 MIN_PAUSE_S = 0.02
-"""The minimum pause between two reads of the token table, because unauthenticated clients can trigger a read."""
+"""The minimum pause between two reads of the access token table, because unauthenticated clients can trigger a read."""
 log = structlog.get_logger()
 
 
@@ -40,27 +42,27 @@ class Caller(NamedTuple):
     """The identity and permissions of the client that sent a request."""
 
     name: str | None
-    """The name of the caller's token, or None if the caller has no token."""
+    """The name of the caller's access token, or None if the caller has no token."""
     permissions: PermissionSet
     expires_ms: int | None = None
 
 
 AUTH_DISABLED = Caller(None, ALL_PERMISSIONS)
-"""The caller of every request on a node that has authentication turned off. This caller has all permissions."""
+"""The identity given to every request on a node that has authentication turned off. It has all permissions."""
 UNAUTHENTICATED = Caller(None, PermissionSet(()))
-"""The caller of a request whose token has not been verified. This caller has no permissions."""
+"""The identity given to a request whose access token has not been verified. It has no permissions."""
 ROOT = Caller(tokens.ROOT, ALL_PERMISSIONS)
-"""The caller of a request that has the node's root token."""
+"""The identity given to a request that carries the node's root token, from --root-token-file."""
 
 
 class Keyring:
-    """Looks up tokens in this node's cached token table, and keeps that table and the root token up to date."""
+    """Looks up access tokens in this node's cached token table, and keeps that table and the root token up to date."""
 
     def __init__(self, root_file: Path, register: Callable[[], Register], wall_ms: Callable[[], int]) -> None:
-        """Create a keyring and read the root token from `root_file`.
+        """Create the cache of access tokens, and read the root token from `root_file`.
 
-        `register` returns the register that stores the token table, or raises NotChanged while this node is not a
-        member.
+        `register` returns the replicated value in which the cluster stores its token table. It raises NotChanged while
+        this node is not a cluster member.
         """
         self._root_file = root_file
         self._register = register
@@ -71,19 +73,21 @@ class Keyring:
         self._table: bytes | None = None
         self._by_digest: dict[bytes, Caller] = {}
         self.callers_by_header: dict[str, Caller] = {}
-        """A cache that lets access control skip hashing a token that it has seen. It is cleared when any token changes.
+        """Maps Authorization headers to their callers, so that a known access token is not hashed again. The cache is
+        cleared when any token changes.
         """
         self.valid_until_s = float("-inf")
         self.valid_until_ms = 0
         self.generation = 0
-        """A counter that increases whenever a token may have changed, so that cached authorizations can be invalidated.
+        """A counter that increases whenever an access token may have changed, so that cached authorizations can be
+        invalidated.
         """
         self._waiters: list[asyncio.Future[bool]] = []
         self._refresh_requested = asyncio.Event()
         self._read_root()
 
     def find(self, secret: str) -> Caller | None:
-        """Return the caller that a token belonged to at the last read of the table, or None if the token is unknown.
+        """Return the identity and permissions that belong to an access token, or None if the token is not in the cache.
 
         Only digests are compared, so the time that the lookup takes reveals nothing about valid tokens.
         """
@@ -91,7 +95,7 @@ class Keyring:
         return ROOT if digest == self._root_digest else self._by_digest.get(digest)
 
     def is_fresh(self, now_ms: int) -> bool:
-        """Return True if the cached token table can still be trusted.
+        """Return True if the cached table of access tokens can still be trusted.
 
         Both clocks are checked, because the wall clock can be set back and the monotonic clock stops while a machine is
         suspended.
@@ -99,7 +103,7 @@ class Keyring:
         return now_ms < self.valid_until_ms and self._loop.time() < self.valid_until_s
 
     def request_refresh(self) -> asyncio.Future[bool]:
-        """Request an early read of the token table. Return a future whose result is True if that read succeeds."""
+        """Request an early reload of the access token table. Return a future that is True if the reload succeeds."""
         self._waiters.append(self._loop.create_future())
         self._refresh_requested.set()
         return self._waiters[-1]

@@ -16,15 +16,15 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 
 
 class Permission(StrEnum):
-    """A kind of operation that a token can be allowed to perform."""
+    """A kind of operation that an access token can be allowed to perform."""
 
     READ = "read"
     WRITE = "write"
     LOCK = "lock"
     """Allows using locks, elections and votes, and sending their fencing tokens with requests."""
     ADMIN = "admin"
-    """Allows managing the tokens whose permissions lie within the prefix. With the empty prefix, it also allows
-    administering the cluster.
+    """Allows managing the access tokens whose permissions cover only keys under the granted prefix. With the empty
+    prefix, it also allows administering the cluster.
     """
 
 
@@ -40,14 +40,14 @@ class NameRange(NamedTuple):
 
 
 class PermissionGrant(NamedTuple):
-    """One permission for one prefix, written as `read:app/`."""
+    """One permission of an access token for one key prefix, written as `read:app/`."""
 
     permission: Permission
     prefix: str
 
     @classmethod
     def parse(cls, text: str) -> PermissionGrant:
-        """Parse a grant such as `read:app/` or the equivalent `read:app/*`. A bare `read` applies to all keys.
+        """Parse a permission such as `read:app/` or the equivalent `read:app/*`. A bare `read` applies to all keys.
 
         Raises ValueError if the text is not a valid grant.
         """
@@ -70,7 +70,7 @@ class PermissionGrant(NamedTuple):
 
     @property
     def ranges(self) -> tuple[NameRange, ...]:
-        """The ranges of names that this grant covers."""
+        """The ranges of keys or lock names that this permission covers."""
         start = self.prefix.encode()
         return (
             (NameRange(start, is_single=True), NameRange(start + b"/"))
@@ -83,7 +83,7 @@ class PermissionGrant(NamedTuple):
 
 
 class PermissionSet:
-    """All grants of one token, indexed for fast permission checks."""
+    """All permissions of one access token, indexed for fast checks."""
 
     def __init__(self, grants: Iterable[PermissionGrant]) -> None:
         self.grants = tuple(grants)
@@ -114,7 +114,7 @@ class PermissionSet:
         )
 
     def can_administer(self, grant: PermissionGrant) -> bool:
-        """Return True if the holder of this set may create and revoke tokens that have the given grant."""
+        """Return True if these permissions allow creating and revoking tokens that have the permission `grant`."""
         return all(
             any(own.contains(name_range) for own in self._ranges[Permission.ADMIN]) for name_range in grant.ranges
         )

@@ -1,4 +1,4 @@
-"""Stores the cluster's access tokens in a single linearizable register, so that a node can load them in one read.
+"""Stores all access tokens under one strongly consistent internal key, so that a node can load them in one read.
 
 Only the SHA-256 digest of each token is stored. A token consists of 256 random bits, so a slow password hash would not
 add security.
@@ -35,7 +35,7 @@ class TokenRecord(msgspec.Struct, frozen=True):
     grants: tuple[PermissionGrant, ...]
     created_ms: int = 0
     created_by: str | None = None
-    """The name of the token that created this token, or None if authentication was turned off at that time."""
+    """The name of the access token that was used to create this one, or None if authentication was off at that time."""
     expires_ms: int | None = None
 
     def is_expired(self, now_ms: int) -> bool:
@@ -59,7 +59,7 @@ def redact_secrets(text: str) -> str:
 
 
 def decode(table: bytes | None) -> list[TokenRecord]:
-    """Decode the token table from the value of its register. An unset register has no tokens."""
+    """Decode the table of access tokens from its stored bytes. If nothing is stored yet, the table is empty."""
     return msgspec.msgpack.decode(table, type=list[TokenRecord]) if table else []
 
 
@@ -93,7 +93,10 @@ async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
 
 
 async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s: float) -> None:
-    """Add each incoming token whose name is not yet in the token table. Raises RegisterError if the update fails."""
+    """Add each of the given access tokens unless the token table already has one with its name.
+
+    Raises RegisterError if the update fails.
+    """
 
     def merged(table: bytes | None, _: int) -> bytes:
         return msgspec.msgpack.encode(list({row.name: row for row in (*incoming, *decode(table))}.values()))

@@ -10,11 +10,13 @@ from kvstore.api.text_values import strip_quotes
 from kvstore.server.config.settings import SETTINGS, SETTINGS_BY_NAME, Setting
 
 _TYPO_SIMILARITY = 0.8
-"""The difflib ratio from which a name counts as a misspelled setting. It allows one or two wrong letters, and was
-chosen so that unrelated names such as KVSTORE_ENDPOINTS do not match.
+"""The similarity (difflib ratio) at which an unknown environment variable counts as a misspelled setting. The value
+allows one or two wrong letters, but does not match unrelated names such as KVSTORE_ENDPOINTS.
 """
 _PREFIX = re.compile(r"\W*(export\s+)?KVSTORE_", re.IGNORECASE)
-"""Matches the prefix of a kvstore variable, even after a byte order mark, a quote or an `export` from an env file."""
+"""Matches the `KVSTORE` prefix of an environment variable's name, even if a badly parsed env file has left a byte order
+mark, a quote or `export` in front of it.
+"""
 _NON_NODE_VARIABLES = re.compile(
     r"KVSTORE_(ENDPOINTS|CA|CERT|KEY|TOKEN(_FILE)?|LOCK_TOKEN|CONFIG|TEST_.*|(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))"
 )
@@ -27,13 +29,14 @@ _ORIGINAL_SETTINGS = (
     "anti_entropy_interval_s", "hints_bytes_max", "purge_after_s", "scrub_period_s", "clock_offset_max_s",
     "drain_timeout_s", "log_format", "log_level",
 )  # fmt: skip
-"""The settings whose misspelled variables every release has rejected. Do not add to this list, because an upgrade must
-not stop a node that started before."""
+"""The settings for which every release refuses to start if their environment variable is misspelled. Do not add to this
+list, because a node that started before an upgrade must also start after it.
+"""
 _SECURITY_SETTINGS = frozenset({
     "tls_cert", "tls_key", "tls_client_ca", "peer_tls_ca", "peer_tls_cert", "peer_tls_key", "root_token_file",
     "health_access", "audit_log",
 })  # fmt: skip
-"""The settings that protect a node. A misspelled variable for one of them must not be ignored."""
+"""The security settings of a node. A misspelled environment variable for one of them must not be ignored."""
 
 
 def unknown_variables(environ: Mapping[str, str]) -> list[str]:
@@ -47,7 +50,7 @@ def unknown_variables(environ: Mapping[str, str]) -> list[str]:
 
 
 def describe_unknown_variables(environ: Mapping[str, str]) -> list[str]:
-    """Return the names of the unknown variables, each with the variable that was probably meant, if there is one."""
+    """Return the names of unknown `KVSTORE_*` environment variables, each with a suggested correction, if any."""
     return [
         f"{name!r} (did you mean {intended.variable}?)" if (intended := _probably_meant(name)) else name
         for name in unknown_variables(environ)

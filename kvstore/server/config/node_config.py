@@ -61,7 +61,7 @@ def load_config(
 def _parse_all(
     flags: Mapping[str, str | None], environ: Mapping[str, str], file: Mapping[str, str], path: str, problems: list[str]
 ) -> dict[str, Any]:
-    """Return the parsed value of each valid setting, and append an error to `problems` for each other setting."""
+    """Parse all settings and return the valid ones. Append an error to `problems` for each invalid or missing one."""
     values: dict[str, Any] = {}
     joins = strip_quotes(flags.get("join") or environ.get("KVSTORE_JOIN") or file.get("join") or "")
     for setting in SETTINGS:
@@ -91,7 +91,10 @@ def _parse_all(
 
 
 def _reject_unexpanded_variable(path: str) -> None:
-    """Raise ValueError for a new path such as `$HOME/kv`, because env files and TOML files do not expand variables."""
+    """Raise ValueError if a path starts with `$` and does not exist.
+
+    Env files and TOML files do not expand variables, so a path such as `$HOME/kv` is almost certainly a mistake.
+    """
     if strip_quotes(path).startswith("$") and not os.path.exists(path):
         raise ValueError(
             "the value must be a path that does not begin with '$', because variables are not expanded here"

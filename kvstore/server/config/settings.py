@@ -163,8 +163,9 @@ class NodeConfig:
         "every node.",
         lambda text: parse_members(",".join(split_list(text))),
     )
-    """The initial members. Once the data directory has stored a topology, the stored members are used instead. With
-    `join`, this tuple contains only this node."""
+    """The cluster's initial members. They are ignored once the data directory has stored a member list. With `--join`,
+    this tuple contains only this node.
+    """
     join: tuple[HostPort, ...] = _setting(
         "HOST:PORT,...",
         "",
@@ -325,8 +326,10 @@ class NodeConfig:
         "unreachable.",
         size(1 << 20, 1 << 40),
     )
-    """The limit for hints and displaced writes together. A hint that may be the only copy of its write is never dropped
-    to stay under this limit."""
+    """The size limit for writes that this node stores to deliver later: hints for unreachable replicas, and weak writes
+    that a concurrent strong write has pushed aside. A hint that may be the only copy of its write is never dropped to
+    stay under this limit.
+    """
     move_bytes_per_s: int = _setting(
         "BYTES",
         "32MiB",
@@ -339,8 +342,9 @@ class NodeConfig:
         "How long the tombstone of a deleted key is kept before it can be purged.",
         seconds(1, 31_536_000),
     )
-    """The minimum age of a purged tombstone. It must exceed the longest time that an older write can still be in
-    flight."""
+    """How old a tombstone must be before it is removed from disk. This age must exceed the longest time that an older
+    write to the deleted key can still be in flight.
+    """
     scrub_period_s: float = _setting(
         "SECONDS",
         "60",
@@ -385,7 +389,10 @@ class NodeConfig:
 
     @property
     def advertised_peer(self) -> HostPort:
-        """The address at which other nodes connect to this node. It differs from `peer` if `peer` is a wildcard."""
+        """The address at which other nodes connect to this node.
+
+        It differs from the listen address `peer` if that is a wildcard such as 0.0.0.0.
+        """
         return next(member.peer for member in self.members if member.name == self.name)
 
 

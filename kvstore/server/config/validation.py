@@ -23,7 +23,9 @@ _REQUIRES_ONE_OF = {
     "peer_tls_cert": ("peer_tls_ca",),
     "peer_tls_key": ("peer_tls_cert",),
 }
-"""For each TLS setting, the other settings of which at least one must be set for the setting to have any effect."""
+"""Maps each TLS setting to the settings that it depends on. A setting has no effect unless at least one of those is
+set.
+"""
 
 
 def check_combinations(values: dict[str, Any]) -> list[str]:

@@ -41,7 +41,7 @@ class MemberView(msgspec.Struct, frozen=True):
 
     name: str
     node_id: int = msgspec.field(name="slot")
-    """The member's node id. It is part of every ballot that the member issues, and is never reused."""
+    """The member's numeric node id. It is part of every Paxos ballot that the member issues, and is never reused."""
     http: str | None
     """The HOST:PORT of the member's HTTP API, or None until the member has reported it."""
     peer: str
@@ -82,7 +82,10 @@ class NodeBackend(Protocol):
         """The service that asks each replica of a key what it stores."""
 
     def register(self, key: bytes) -> Register:
-        """Return the replicated register for an internal key. Raises an error while this node is not a member."""
+        """Return an object that atomically reads and updates an internal key.
+
+        Raises while this node is not a member.
+        """
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
@@ -109,13 +112,16 @@ class NodeBackend(Protocol):
         """Ask replicas for the sizes of the keys' stored values. With `quorum`, ask a majority of the replicas."""
 
     def write_above(self, version: int) -> None:
-        """Give later weak writes through this node a version above `version`, unless it is implausibly far ahead."""
+        """Make later weak writes through this node get a newer version than `version`.
+
+        A version whose timestamp is implausibly far in the future is ignored.
+        """
 
     async def list(self, request: ListRequest) -> ListOutcome:
         """Return one page of a key listing."""
 
     async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
-        """Start sending changes under a prefix to `watcher`, resuming after the event id `after` if it is not empty."""
+        """Start sending changes to the keys under a prefix to `watcher`. If `after` is an event id, resume after it."""
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         """Return the version of the key on each replica, by member name, or None for a replica that has no value.
@@ -145,10 +151,13 @@ class ClusterView(Protocol):
     cluster_name: str
 
     def supports_request_ids(self) -> bool:
-        """Return True unless a member runs a release that has no request logs."""
+        """Return True if every member's release can detect a retried write by its client-generated request id."""
 
     def request_time_ms(self) -> int | None:
-        """Return the time that clients should put into request ids, or None if they should not make any."""
+        """Return the timestamp for clients to put into the ids that make their writes safe to retry.
+
+        Return None if clients should not generate such ids now.
+        """
 
     @property
     def is_restore_unfinished(self) -> bool:
@@ -167,7 +176,7 @@ class ClusterView(Protocol):
 
     @property
     def convergence(self) -> Mapping[str, object]:
-        """Statistics on how far this node's data is from agreeing with the other replicas; see openapi.json."""
+        """The progress of hinted handoff, anti-entropy and recovery on this node, as reported by GET /v1/cluster."""
 
     def not_ready_reasons(self) -> Sequence[str]:
         """Return the reasons why this node should not receive requests now. The list is empty if the node is ready."""

@@ -1,4 +1,4 @@
-"""The two representations of an HTTP request: aiohttp's request object, and the lighter one of the fast path."""
+"""The two representations of an HTTP request: aiohttp's, and a lighter one for requests that bypass its parser."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Headers = CIMultiDictProxy[str]
 
 
 class FastRequest:
-    """A request that aiohttp did not parse: either a fast path request or one call of `POST /v1/calls`.
+    """A request that aiohttp did not parse, because its headers were cached or it is part of `POST /v1/calls`.
 
     The class has the few attributes of aiohttp's BaseRequest that the pipeline and the handlers read.
     """

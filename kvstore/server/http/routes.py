@@ -142,7 +142,7 @@ def _lock_routes(service: HttpService) -> RouteGroup:
 
 
 def _named_admin_routes(service: HttpService) -> RouteGroup:
-    """Return the routes for the single snapshot or token that is named in their path."""
+    """Return the routes for the single snapshot or access token that is named in their path."""
     parsers = service.query_parsers
     return {
         f"{paths.SNAPSHOTS}/": {
@@ -210,7 +210,7 @@ def _cluster_routes(service: HttpService) -> RouteGroup:
 
 
 def _snapshot_and_token_routes(service: HttpService) -> RouteGroup:
-    """Return the routes that take and restore snapshots, and that list and create tokens."""
+    """Return the routes that take and restore snapshots, and that list and create access tokens."""
 
     def route(serve: Handler, requires: Requirement, check: HeaderCheck, parser: str = "none") -> Route:
         return Route(serve, requires, NODE, service.query_parsers[parser], check_headers=check)
@@ -251,20 +251,20 @@ def _accepts_json(headers: Headers) -> None:
 
 
 def _no_body(headers: Headers) -> None:
-    """Check the headers for a route that takes no body and no fencing token, and that responds with JSON."""
+    """Check the headers of a request without a body: it must accept JSON and must not carry a fencing token."""
     reject_fence(headers)
     _accepts_json(headers)
 
 
 def _json_body(headers: Headers) -> None:
-    """Check the headers for a route that takes a JSON body but no fencing token, and that responds with JSON."""
+    """Check the headers of a request with a JSON body: it must accept JSON and must not carry a fencing token."""
     _no_body(headers)
     require_json(headers)
     reject_content_encoding(headers)
 
 
 def _optional_body(headers: Headers) -> None:
-    """Check the headers for a route that may take a body but no fencing token, and that responds with JSON."""
+    """Check the headers of a request with an optional body: it must accept JSON and must not carry a fencing token."""
     _no_body(headers)
     reject_content_encoding(headers)
 

@@ -46,12 +46,15 @@ WATCHERS_SHARE = 0.9
 CLOSE_S = 1.0
 """How long connections may take to write their last responses during shutdown, after all requests have ended."""
 NOTICE_S = 0.3
-"""How long a node keeps serving after it announces its shutdown, and after each further request for keys or locks.
+"""How long a node keeps serving after it announces its shutdown. Each further request for keys or locks restarts this
+period.
 
-The client library assumes for a shorter time that a node is still up, so it never writes to a closing connection.
+The client library trusts for less than this time that a node is still up, so it never writes to a closing connection.
 """
 NOTICE_SHARE = 0.1
-"""Requests that keep arriving extend the shutdown notice to at most this share of the drain timeout."""
+"""After a node announces its shutdown, new requests can keep it serving for at most this fraction of the graceful
+shutdown timeout.
+"""
 NEW_CONNECTION_GRACE_S = 0.25
 """During shutdown, a client that has just connected gets this long to send its first request."""
 NEW_CONNECTION_POLL_S = 0.005
@@ -153,7 +156,7 @@ class HttpServer:
     async def give_notice(self, timeout_s: float) -> None:
         """Announce the shutdown in every response, and keep serving until clients have moved to other nodes.
 
-        `timeout_s` is the drain timeout that will be passed to stop().
+        `timeout_s` is the graceful shutdown timeout that will be passed to stop().
         """
         if self._sockets is None:
             return

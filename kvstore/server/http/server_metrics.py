@@ -30,7 +30,7 @@ def register_admission_metrics(dispatcher: Dispatcher, requests_max: int) -> Non
         return {(kind,): admission.expected_s() for kind, admission in overload.kinds.items()}
 
     def rejections() -> _ValuesByLabel:
-        """Count only this node's own rejections. A key's primary counts the forwarded writes that it rejects."""
+        """Return this node's count of rejected requests by reason. A key's primary counts forwarded writes itself."""
         return {(reason,): count for reason, count in {**overload.rejected, "bodies": bodies.rejected}.items()}
 
     metrics.gauge("kvstore_requests_in_flight", "HTTP requests in progress", active_requests)

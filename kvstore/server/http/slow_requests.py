@@ -51,11 +51,13 @@ A sampled request above this rate is exported as a single span.
 EXPORTED_TRACES_BURST = 100
 """How many detailed traces may be exported at once before the rate limit applies."""
 RESOLUTION_S = 0.01
-"""Shorter waits are ignored, because timers and the kernel's socket timestamps are not much more precise."""
+"""A request's trace ignores waits shorter than this, because timers and the kernel's socket timestamps are not much
+more precise.
+"""
 STALL_EFFECT_S = 1.0
 """A request that starts or ends within this time after an event loop stall may have been delayed by the stall."""
 LOGGED_SHARE_MIN = 0.05
-"""A log line omits each cause of delay that took less than this share of the time of the largest cause."""
+"""The log line for a slow request omits each cause of delay that took less than this fraction of the largest cause."""
 _LAST_DATA_MS = struct.Struct("52xI")
 """Extracts the field tcpi_last_data_recv from Linux's struct tcp_info."""
 _TRACE_ID = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-")
@@ -93,7 +95,8 @@ class RequestTracer:
     def record_loop_lag(self, late_s: float) -> None:
         """Record a sample of event loop lag. The LoopLagMonitor calls this method several times a second.
 
-        A request that arrives during a stall waits unseen in its socket, so a stall lowers `threshold_s` for a while.
+        A request that arrives during a stall waits unseen in its socket, so it is slower than it appears. A stall
+        therefore lowers the threshold for slow requests for a while.
         """
         if monotonic() > self._stall_effect_until_s:
             self._stall_s = 0.0
@@ -267,7 +270,7 @@ def _keys_used(context: RequestContext) -> TracedKeys:
 
 
 def _node_role(context: RequestContext, spans: tuple[TraceSpan, ...]) -> DelayCause:
-    """Return whether this node acted as the key's primary for a request, or only as its coordinator."""
+    """Return whether this node was the primary of the request's key, or only received and coordinated the request."""
     is_write = context.request.method not in ("GET", "HEAD")
     is_strong_write = _key_in_path(context) and context.level == Level.STRONG and is_write
     is_forwarded = any(span.what.startswith(FORWARD) for span in spans)

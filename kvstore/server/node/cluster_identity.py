@@ -31,13 +31,17 @@ from kvstore.server.config.node_config import NodeConfig
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 
 FetchTopology = Callable[[Topology, list[HostPort]], Awaitable[Topology | DiscoveryFailure]]
-"""Takes the stored topology and a list of peer addresses, and returns the newest topology that those peers have."""
+"""A function that asks the peers at the given addresses for their cluster topology, and returns the newest one. Its
+first argument is this node's stored topology.
+"""
 MEMBER = "member"
 """The metadata key for the name of the node that owns the data directory."""
 CLUSTER = "cluster"
 """The metadata key for the name of the cluster that the data directory belongs to."""
 HINTS_PAGE_SIZE = 1_000
-"""How many hints are read at a time while a copied data directory is converted. The limit bounds memory use."""
+"""How many hinted handoff writes are read at a time while --new-cluster converts a copied data directory. The limit
+bounds memory use.
+"""
 log = structlog.get_logger()
 
 
@@ -128,16 +132,20 @@ async def _join_cluster_of_copies(
 
 
 def _is_copy(metadata: Mapping[str, bytes], directory_identity: str) -> bool:
-    """Return True if the database is known to be a copy. Some file systems and older releases do not record this."""
+    """Return True if the database file is known to be a copy, judging by its creation time.
+
+    Some file systems and older releases do not record that time.
+    """
     recorded = metadata.get(DIRECTORY_IDENTITY, b"").split()[:1]
     return bool(directory_identity and recorded) and recorded != [directory_identity.encode()]
 
 
 def _is_relocated(name: str, known: Topology, configured: PeerAddresses, is_copy: bool) -> bool:
-    """Return whether the settings describe a copy at another address, or a whole cluster that has moved.
+    """Return whether the configured addresses show that this node is a copy, or that the whole cluster has moved.
 
-    Any other difference may be another way to write the same addresses, so the node starts with the members that it
-    has stored. That is safe even for a copy: peers admit only the process that answers at the address they know.
+    Other differences from the stored addresses may just be another spelling, so the node then starts with its stored
+    member list. That is safe even for a copy, because peers accept only the process that answers at the address they
+    know.
     """
     own = known.by_name[name]
     host, port = configured[name]
@@ -155,10 +163,10 @@ def _is_relocated(name: str, known: Topology, configured: PeerAddresses, is_copy
 async def _check_membership_changed(
     config: NodeConfig, known: Topology, configured: PeerAddresses, fetch_topology: FetchTopology | None
 ) -> None:
-    """Raise DataDirectoryUnusable unless a membership change can explain why the settings and stored members differ.
+    """Check that a membership change explains why the configured members differ from the stored ones.
 
-    The change would have happened while this node was down. Only the members on whose addresses the data directory and
-    the settings agree are asked about it.
+    Such a change would have happened while this node was down. The node asks only those members whose stored and
+    configured addresses agree. Raises DataDirectoryUnusable if they do not confirm a change.
     """
     agreed = [member for member in known.members if configured.get(member.name) == (member.peer_host, member.peer_port)]
     newest = (
@@ -221,8 +229,9 @@ async def _convert_copy(
 ) -> None:
     """Rewrite the metadata of a copied data directory, so that it belongs to the new cluster.
 
-    The history that the nodes keep about each other describes the originals, so it is discarded. Copies that were taken
-    at different times would otherwise suspect each other of state loss and trigger recovery forever.
+    Each node remembers how far its peers' data had progressed, to detect a peer that has lost data. That information
+    describes the original nodes, so it is discarded. Otherwise copies that were taken at different times would suspect
+    each other of data loss and start recovery again and again.
     """
     metadata = engine.metadata
     ceiling_ms = max(int(metadata.get(CLOCK_CEILING, b"0")), now_ms) + RESERVE_MS
@@ -258,13 +267,16 @@ async def _convert_copy(
 
 
 async def _is_consistent(engine: StorageEngine, partitions: int) -> bool:
-    """Return True if the stored rows match the stored hash trees. Files copied from a running node may not match."""
+    """Return True if the stored keys match their anti-entropy checksums. Files copied from a running node may not."""
     sums = {leaf: total for leaf, total in engine.leaves.items() if total}
     return not engine.leaves_are_corrupt and sums == await HashTrees(partitions, {}).rebuild(engine)
 
 
 async def _filter_hints(topology: Topology, engine: StorageEngine, batch: StorageBatch) -> None:
-    """Add changes to `batch` that remove non-members from the targets of hints, and drop hints with no target left."""
+    """Add changes to `batch` that stop hinted handoff to nodes that are not members of the new cluster.
+
+    A hinted write that has no recipient left is deleted.
+    """
     number = 0
     is_complete = False
     while not is_complete:

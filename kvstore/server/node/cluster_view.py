@@ -16,11 +16,14 @@ from kvstore.server.node.membership_state import MembershipState
 
 PEER_WAIT_S = 1.5
 """How long a node that has just started waits for connections to all its peers before it reports that it is ready.
-Nodes that see different peers disagree about which node is primary, so strong writes to one key could conflict with
-each other instead of waiting in one queue.
+
+Nodes that see different peers disagree about which node is a key's primary. Strong writes to that key could then
+conflict with each other instead of waiting in one queue.
 """
 OFFER_CHECK_MS = 200
-"""How long the node caches the finding that all members support request ids."""
+"""How long the node caches the finding that all members support client-generated request ids, which make writes safe to
+retry.
+"""
 
 
 class NodeView:
@@ -48,7 +51,7 @@ class NodeView:
         self._offer_checked_ms = 0
 
     def mark_started(self) -> None:
-        """Start the period of PEER_WAIT_S in which a missing peer connection makes this node not ready."""
+        """Begin the PEER_WAIT_S seconds after startup in which this node is ready only if all peers are connected."""
         self._peer_wait_deadline_s = self._clock.monotonic_s() + PEER_WAIT_S
 
     @property
@@ -62,13 +65,14 @@ class NodeView:
         return self._cluster.restore_status.is_unfinished
 
     def supports_request_ids(self) -> bool:
-        """Return True unless a member runs a release that has no request logs."""
+        """Return True if every member's release can detect a retried write by its client-generated request id."""
         return not self._cluster.transactions.older_members(REQUEST_LOG_PROTOCOL)
 
     def request_time_ms(self) -> int | None:
-        """Return the time that clients should put into request ids, or None if they should not create request ids.
+        """Return the timestamp for clients to put into the ids that make their writes safe to retry.
 
-        This is called for every response, so a positive check of the members is cached for OFFER_CHECK_MS.
+        Return None if this node's clock is wrong or a member does not support such ids. This method runs for every
+        response, so a successful check is cached for OFFER_CHECK_MS.
         """
         cluster = self._cluster
         now_ms = cluster.ballots.now_ms()
@@ -119,7 +123,7 @@ class NodeView:
         return (*(() if clock_problem is None else (clock_problem,)), *(FLAG_DESCRIPTIONS[flag] for flag in flags))
 
     def _own_health_problems(self) -> list[str]:
-        """Return the reasons why this node cannot take part in the cluster. If it has any, add why peers reject it."""
+        """Return the reasons why this node is unhealthy. If there are any, also include why its peers reject it."""
         if (not_serving := self._not_serving_reason()) is not None:
             return [not_serving]
         reasons = list(self._cluster.health.reasons)

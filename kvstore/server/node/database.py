@@ -24,7 +24,7 @@ log = structlog.get_logger()
 
 
 class NodeDatabase:
-    """Owns the storage engine of a node and the group commit that writes to it.
+    """Owns the storage engine of a node and the queue that batches writes into commits.
 
     `open` replaces `engine` and `commits` if the database is corrupt, so read these attributes only after `open`.
     """
@@ -82,7 +82,10 @@ class NodeDatabase:
         await self.engine.write(StorageBatch(metadata={RECOVERY: reason.encode()}))
 
     def _exit_after_failed_commit(self, error: BaseException) -> None:
-        """End the process at once. The failed batch may or may not be on disk, so memory can no longer be trusted."""
+        """Exit the process at once after a failed disk commit.
+
+        The writes may or may not be on disk, so the state in memory can no longer be trusted.
+        """
         try:
             log.error("commit failed; this node is exiting without acknowledging the affected writes", error=str(error))
             message = str(error)

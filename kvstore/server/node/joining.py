@@ -1,4 +1,4 @@
-"""Lets a node that is not a member poll a cluster until the cluster's topology lists the node."""
+"""Lets a node that wants to join a cluster poll that cluster until it has been added as a member."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.server.config.node_config import NodeConfig
 
 POLL_INTERVAL_S = 0.3
-"""How often a node that is waiting for admission fetches the cluster's topology."""
+"""How often a node that is waiting to join a cluster checks whether it has been added."""
 log = structlog.get_logger()
 
 
 class Joiner:
-    """Fetches the topology from a cluster's members, mainly for a new or removed node that is waiting for admission."""
+    """Fetches the topology from a cluster's members, mainly for a new or removed node that is waiting to be added."""
 
     def __init__(self, config: NodeConfig, identity: Callable[[], NodeIdentity], tls: TlsProvider | None) -> None:
         self._config = config
@@ -88,7 +88,7 @@ class Joiner:
     ) -> Topology | DiscoveryFailure:
         """Return the newest topology that any of the peers has, or a DiscoveryFailure if none of them sends one.
 
-        If `candidate_address` is given, the peers also record this node as waiting for admission at that address.
+        If `candidate_address` is given, the peers also record this node as waiting to join at that address.
         """
         config = self._config
         own = None if candidate_address is None else (candidate_address.host, candidate_address.port)

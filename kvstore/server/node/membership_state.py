@@ -1,4 +1,4 @@
-"""Tracks whether a running node is waiting for admission, is a member, is leaving, or has been removed."""
+"""Tracks whether a running node is waiting to join a cluster, is a member, is leaving, or has been removed."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ class MembershipState:
         self.is_serving = False
         """True if this node accepts client requests."""
         self.admission: asyncio.Future[Topology] = asyncio.get_running_loop().create_future()
-        """Completes with the topology that admits this node as a member. The node then restarts under its new node id.
+        """A future that completes with the cluster's topology when this node is added as a member. The node then
+        restarts under its new node id.
         """
 
     async def load(self, directory_identity: str, now_ms: int, admitted_to: Topology | None) -> None:
@@ -105,7 +106,7 @@ class MembershipState:
         return await Joiner(self._config, lambda: self.identity(known), self._tls).fetch_from_peers(peers)
 
     async def _check_same_cluster_as_seeds(self) -> None:
-        """Raise DataDirectoryUnusable if a single-node cluster is started with --join addresses of another cluster.
+        """Raise DataDirectoryUnusable if a node that already forms a cluster by itself is told to --join another one.
 
         Without this check the node would keep running alone, while the operator waited for it to join.
         """
@@ -123,7 +124,10 @@ class MembershipState:
         return self.membership.topology
 
     def identity(self, topology: Topology | None = None) -> NodeIdentity:
-        """Return the identity that this node presents in peer handshakes, under `topology` or the current topology."""
+        """Return the identity that this node presents in peer handshakes.
+
+        `topology` defaults to the current topology.
+        """
         config = self._config
         topology = topology or self.topology()
         return NodeIdentity(
@@ -139,8 +143,8 @@ class MembershipState:
     def is_member(self) -> bool:
         """True if the newest known topology lists this node under its name and node id.
 
-        The node id alone is not enough. If the majority that admitted this node was later declared lost, the id may
-        have been given to another node.
+        The node id alone is not enough. The members that added this node may since have been lost, and the recovered
+        cluster may have given the id to another node.
         """
         member = self.topology().by_name.get(self._config.name)
         return not self.is_joining and member is not None and member.node_id == self.node_id
@@ -155,7 +159,10 @@ class MembershipState:
         return "this node is leaving its cluster" if topology.is_ending and self.node_id in topology.leaving else None
 
     def check_discovery(self, cluster: str) -> HandshakeRejected | None:
-        """Return None if this node can supply the topology of the cluster with this id or name, or else a rejection."""
+        """Check whether this node can give another node the topology of the cluster with the given id or name.
+
+        Return None if it can, and otherwise the reason for rejecting the request.
+        """
         if not self.is_member or not self.membership.is_formed:
             return HandshakeRejected("Not a member: the node at this address does not belong to a cluster itself")
         if cluster not in (self.topology().cluster_id, self._config.cluster_name):
@@ -167,9 +174,9 @@ class MembershipState:
     def keeps_node_id_in(self, topology: Topology) -> bool:
         """Return True if this node can adopt a peer's topology without changing its node id.
 
-        A node with a new data directory in a cluster that was started from copies may have guessed the wrong id,
-        because the copies keep their original ids. If the topology lists the node under another id, that counts as its
-        admission.
+        A cluster that is started from copied data directories keeps the original node ids, so a node with an empty data
+        directory may have guessed its id wrongly. If the topology lists this node under another id, the node restarts
+        under that id, as if it had just joined.
         """
         name = self._config.name
         if self.topology().is_changed or topology.name_of(self.node_id) == name:
@@ -189,7 +196,10 @@ class MembershipState:
         self._update_serving()
 
     def _update_serving(self) -> None:
-        """Recompute `is_serving`, and start waiting for admission if this node is not a member."""
+        """Recompute whether this node may serve clients.
+
+        If it is not a member, start waiting to be added to the cluster.
+        """
         self.is_serving = self.membership.is_formed and self.not_serving_reason() is None
         if not self.is_member and self._admission_task is None:
             self._admission_task = self._tasks.spawn(self._wait_for_admission(), "wait to be admitted")

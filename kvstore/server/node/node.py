@@ -140,11 +140,14 @@ class Node:
 
     @property
     def admission(self) -> asyncio.Future[Topology]:
-        """A future that completes when this node is admitted to a cluster and must restart. See `successor`."""
+        """A future that completes when this node has been added to a cluster and must restart as a member."""
         return self._state.admission
 
     def successor(self) -> Node:
-        """Return the Node that continues as a member after admission. Start it after this Node has stopped."""
+        """Return the Node object that replaces this one after it has joined a cluster.
+
+        Start it after this one stops.
+        """
         # Keep the HTTP port that is in use, in case the configured port is 0.
         config = dataclasses.replace(self._config, http=self._http_address)
         return Node(config, self._addresses, self.admission.result())

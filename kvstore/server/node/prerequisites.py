@@ -17,9 +17,9 @@ from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.tls.files import NotYetValid, TlsFiles, files_by_port
 
 RETRY_S = 0.5
-"""How often a missing prerequisite is checked again."""
+"""How often a starting node checks again whether its certificates are valid and its host names resolve."""
 REMIND_S = 30.0
-"""How often the log repeats what the node is waiting for."""
+"""How often a starting node logs again that it is waiting for valid certificates or for DNS records."""
 T = TypeVar("T")
 log = structlog.get_logger()
 

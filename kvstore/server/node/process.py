@@ -88,7 +88,7 @@ async def serve(config: NodeConfig) -> int:
 
 
 def _use_batch_scheduling() -> None:
-    """Ask Linux not to preempt another process whenever a message arrives for this one (SCHED_BATCH in sched(7)).
+    """Set Linux's SCHED_BATCH policy, so that this process does not preempt another whenever a message arrives.
 
     When nodes share a machine, each socket write would otherwise switch from the sender to the receiver, which would
     handle only that message. With batch scheduling the receiver runs after the sender has finished, and handles all

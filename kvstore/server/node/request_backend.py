@@ -74,7 +74,7 @@ class RequestBackend:
         return self._cluster
 
     def register(self, key: bytes) -> Register:
-        """Return the linearizable register of an internal key. Raises NotChanged if this node is not serving."""
+        """Return an object that atomically reads and updates an internal key. Raises NotChanged if not serving."""
         registers = self._cluster.locks.registers
         if not self._state.is_serving:
             raise NotChanged(self._unavailable(registers.majority))
@@ -122,7 +122,7 @@ class RequestBackend:
         return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self._state.is_serving else {}
 
     def write_above(self, version: int) -> None:
-        """Make later weak writes through this node newer than `version`, unless that is too far in the future."""
+        """Make later weak writes through this node get a newer version than `version`, unless it is far ahead."""
         ballots = self._cluster.ballots
         if unix_ms_of(version) <= ballots.now_ms() + 1000 * self._config.clock_offset_max_s:
             ballots.absorb(version)
@@ -141,7 +141,7 @@ class RequestBackend:
 
     @property
     def copies(self) -> ReplicaInspector:
-        """An inspector that asks each replica what it stores."""
+        """The service that asks each replica of a key what it stores."""
         return ReplicaInspector(self._cluster.context, self._state.topology)
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:

@@ -24,7 +24,7 @@ class TimedEngine(SqliteEngine):
         self._commit_wait: RecordedWait | None = None
 
     async def write(self, batch: StorageBatch) -> None:
-        """Commit a batch. If the batch is blocked and retried, all attempts are recorded as one wait."""
+        """Commit a batch of writes and record how long it takes, including retries if the database is blocked."""
         wait = self._commit_wait = self._commit_wait or self._recorder.begin(
             COMMIT, join_keys(batch.states), monotonic()
         )

@@ -42,7 +42,7 @@ async def collect_cluster_stats(node: str, members: Sequence[Member], context: P
 
 
 def _state_of(result: PeerResult) -> tuple[StatsStatus, StatsSample | None]:
-    """Return the state of a member, and its statistics if it sent any, from the result of the request to it."""
+    """Convert a member's reply to a statistics request, or the failure, to the member's state and statistics."""
     match result:
         case StatsReply(sample):
             return "ok", sample

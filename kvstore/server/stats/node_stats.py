@@ -92,8 +92,8 @@ class NodeStats:
     async def run(self) -> None:
         """Measure event loop lag and copy the request counters, until cancelled.
 
-        If a timer fires later than the CPU time used by this process can explain, the rest of the delay counts as a
-        stall.
+        When a timer fires late, the CPU time that this process used meanwhile explains part of the delay. The rest
+        counts as a stall: time in which the process was not running.
         """
         for pause_s in cycle(LAG_PROBE_INTERVALS_S):
             due_s = self._now_s() + pause_s

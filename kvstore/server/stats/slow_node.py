@@ -1,8 +1,10 @@
 """Decides which members are slow, and why, from the statistics of all members.
 
 The result depends only on those statistics, so every node reaches the same conclusion. Request latencies are not used,
-because an idle cluster has none and a slow primary raises the latencies of every other node. A stalled process also
-measures a slow disk and slow links, so stalls are checked first and such a member is not reported for anything else.
+because an idle cluster has none, and one slow primary raises the latencies of every node.
+
+A process that gets too little CPU time also measures a slow disk and a slow network. That cause is therefore checked
+first, and such a member is not reported for anything else.
 """
 
 from __future__ import annotations
@@ -15,22 +17,23 @@ from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.server.stats.windows import RECENT_S
 
 SLOW_FACTOR = 3
-"""A member is slow if its measurement is this many times the median of the other members. A delay that all members
-share reflects their hardware and is not reported.
+"""A member is slow if a measurement, such as its disk latency, is this many times the median of the other members. A
+delay that all members share reflects their hardware and is not reported.
 """
 SLOW_MS_MIN = 20
 """A latency below this value is never reported as slow, however fast the other members are."""
 ALWAYS_SLOW_MS = 400
 """A latency of at least this value is always reported as slow, even if the other members are equally slow."""
 STALLED_MIN = 0.1
-"""A process that is stalled for less than this fraction of the time is never reported as slow."""
+"""A node's process is never reported as slow if it waits for a CPU for less than this fraction of the time."""
 ALWAYS_STALLED = 0.7
-"""A process that is stalled for this fraction of the time is always reported as slow. The measurement misses about half
-of each short stall, because the process would have been sleeping anyway.
+"""A node's process is always reported as slow if it waits for a CPU for this fraction of the time. The measurement
+misses about half of each short wait, because the process would have been sleeping anyway.
 """
 STALLED_PAUSED = 0.3
-"""A process that is stalled for this fraction of the time can be reported even if its lag percentiles look normal. A
-single long pause does not show in a percentile, and the heartbeats that it delayed would look like a slow link.
+"""A node's process that was paused for this fraction of the time can be reported as slow even if its event loop lag
+looks normal. One long pause does not show in the lag percentiles, and its delayed heartbeats would otherwise be blamed
+on the network.
 """
 BUSY_MS = 100
 """A member is reported as overloaded if its own work causes this much event loop lag."""
@@ -80,7 +83,7 @@ def _slow_disks(samples: Mapping[str, StatsSample]) -> Iterator[SlowMember]:
 
 
 def _slow_links(samples: Mapping[str, StatsSample], zones: Mapping[str, str]) -> Iterator[SlowMember]:
-    """Report each member whose links are all slow, and then any other slow link within a zone.
+    """Report each member whose network links to all peers are slow, and then any other slow link within a zone.
 
     A single slow link between two zones is not reported, because zones are expected to be far apart.
     """

@@ -17,7 +17,9 @@ RECENT_S = 4
 short enough that an operator soon sees the effect of a fix.
 """
 SAMPLES_MAX = 4_096
-"""The most samples that one series keeps. If more events occur within a window, the statistics cover a shorter time."""
+"""The most duration samples that are kept for one statistic. If more events occur within the time window, the statistic
+covers a shorter time.
+"""
 
 
 class DurationSamples:

@@ -27,8 +27,8 @@ CHECK_INTERVAL_S = 0.5
 found the same contents, so that half-written files are not loaded.
 """
 GRACE_CHECKS = 6
-"""The number of checks for which a connection stays open after its certificate has become invalid. This gives a peer
-that has a new certificate time to reconnect.
+"""The number of periodic certificate checks for which a connection stays open after its certificate has become invalid.
+This gives a peer that has a new certificate time to reconnect.
 """
 LOG_WINDOW_S = 10.0
 """Within a window of this length, each kind of TLS failure is logged only once for each host."""

@@ -29,10 +29,10 @@ class RequestTrace(msgspec.Struct, frozen=True):
     status: int
     took_ms: float
     spent: list[TimeShare]
-    """The breakdown of `took_ms` by cause and node, largest share first. The shares add up to `took_ms`."""
+    """The request's total time, broken down by cause and node, largest part first. The parts add up to `took_ms`."""
     span: TraceSpan
 
 
 def describe_time_share(share: TimeShare) -> str:
-    """Return a short phrase for the cause of a share of a request's latency, such as `disk I/O on n2`."""
+    """Return a short phrase for one cause of a request's latency, such as `disk I/O on n2`."""
     return _DESCRIPTIONS[share.cause].format(share.node, share.asked_by)

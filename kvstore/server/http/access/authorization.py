@@ -29,11 +29,15 @@ from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem
 
 CACHED_HEADERS_MAX = 10_000
-"""How many valid Authorization headers are cached with their callers. The limit bounds the memory of the cache."""
+"""How many valid Authorization headers are cached with the identity they belong to. The limit bounds the cache's
+memory.
+"""
 BEARER = 'WWW-Authenticate: Bearer realm="kvstore"\r\n'
 BASIC = 'WWW-Authenticate: Basic realm="kvstore"\r\n'
 INVALID_TOKEN = 'WWW-Authenticate: Bearer realm="kvstore", error="invalid_token"\r\n'
-"""The challenge of RFC 6750, section 3.1. OAuth libraries read the error code to decide whether to renew a token."""
+"""The WWW-Authenticate challenge for an invalid access token (RFC 6750, section 3.1). OAuth libraries read its error
+code to decide whether to renew the token.
+"""
 INSUFFICIENT_SCOPE = 'WWW-Authenticate: Bearer realm="kvstore", error="insufficient_scope"\r\n'
 HOW_TO_AUTHENTICATE = (
     "Send `Authorization: Bearer TOKEN`, or use Basic authentication with the token as the password. "
@@ -42,45 +46,48 @@ HOW_TO_AUTHENTICATE = (
 TOKENS_UNCONFIRMED = "this node cannot verify tokens, because it cannot reach a majority of the nodes that store them"
 
 _CachedAuthorization = tuple[Caller, tuple[str, ...], int, float, int]
-"""The cached result of authorizing fast path reads or writes that have the same headers.
+"""A cached permission check, reused for key reads or writes with the same headers. Without it a GET is 5 % slower.
 
-The fields are the caller, the permitted key prefixes, the number of times that the keyring had loaded the tokens, and
-the expiry time on the monotonic clock and on the wall clock. Without this cache a GET is 5 % slower.
+The fields are the caller, the permitted key prefixes, a counter that shows whether any access token has changed since,
+and the expiry time on the monotonic clock and on the wall clock.
 """
 
 
 class Scope(Enum):
-    """Says which keys or names a route needs its permission for, or that the route needs no permission."""
+    """Says for which keys or lock names the caller needs the permission that an HTTP route requires, if for any."""
 
     NAME = auto()
-    """The permission is needed for the key or name in the path."""
+    """The caller needs the route's permission for the key or lock name in the request path."""
     KEY = auto()
-    """The permission is needed for the key in the query parameter `key`."""
+    """The caller needs the route's permission for the key in the query parameter `key`."""
     PREFIX = auto()
-    """The permission is needed for some keys under the query parameter `prefix`. The response shows only those keys."""
+    """The caller needs the route's permission for at least some keys under the query parameter `prefix`. The response
+    shows only the permitted keys.
+    """
     WHOLE_PREFIX = auto()
-    """The permission is needed for all keys under the query parameter `prefix`."""
+    """The caller needs the route's permission for all keys under the query parameter `prefix`."""
     EVERYTHING = auto()
-    """The permission is needed for all keys."""
+    """The caller needs the route's permission for all keys in the store."""
     EACH = auto()
-    """The handler calls AccessControl.require() for each key in the request body."""
+    """The route's handler checks the permission itself, with AccessControl.require(), for each key in the request body.
+    """
     NOTHING = auto()
-    """Any valid token is enough."""
+    """The route needs a valid access token, but no particular permission."""
     HEALTH = auto()
-    """Any valid token is enough, and no token is needed if `--health-access` is `open`."""
+    """The route needs any valid access token, or no token at all if `--health-access` is `open`."""
     METRICS = auto()
-    """Any valid token is enough, and no token is needed if `--metrics-access` is `open`."""
+    """The route needs any valid access token, or no token at all if `--metrics-access` is `open`."""
     ANYBODY = auto()
-    """No token is needed."""
+    """The route can be used without an access token."""
 
 
 class Requirement(NamedTuple):
-    """The permission that a route requires from the caller's token."""
+    """The permission that a route requires from the caller's access token."""
 
     permission: Permission | None
     scope: Scope
     second_permission: Permission | None = None
-    """Another permission that is required for the same scope."""
+    """A second permission that the route requires for the same keys."""
 
 
 class ProtectedRoute(Protocol):
@@ -119,9 +126,9 @@ class AuthContext(Protocol):
 
 
 class TokenRefreshNeeded(Exception):
-    """Tells the dispatcher to wait until the node has reloaded the cluster's tokens, and then check the request again.
+    """Tells the HTTP server to reload the cluster's access tokens and then authenticate the request again.
 
-    Either the request's token may be newer than the node's copy of the tokens, or that copy is too old to trust. This
+    Either the request's token may be newer than the node's cached tokens, or that cache is too old to trust. This
     exception is raised at most once for each request.
     """
 
@@ -130,10 +137,13 @@ class TokenRefreshNeeded(Exception):
 
 
 class InvalidToken(Problem):
-    """The problem for an unknown, revoked or expired token. Repeated failures are delayed to slow down guessing."""
+    """The HTTP error for an unknown, revoked or expired access token.
+
+    Repeated failures are delayed to slow guessing.
+    """
 
     def too_many_attempts(self) -> Problem:
-        """Return the problem to send at once if too many responses to invalid tokens are already being delayed."""
+        """Return the 429 error to send at once if too many responses to invalid tokens are already being delayed."""
         detail = f"Too many invalid tokens have been sent from this address. {self.detail}"
         return Problem("too-many-attempts", detail, headers="Retry-After: 1\r\n", close=True)
 
@@ -225,9 +235,10 @@ class AccessControl:
             raise problem
 
     def require(self, caller: Caller, permission: Permission, name: bytes, fence: FencingToken | None = None) -> None:
-        """Raise Problem forbidden unless the caller has the permission for a key or lock name.
+        """Raise a 403 error unless the caller has the permission for a key or lock name.
 
-        A request with a fencing token can shut out other writers, so it also needs the `lock` permission for that lock.
+        A request with a fencing token can block writers that have older fencing tokens. Such a request therefore also
+        needs the `lock` permission for the lock that issued the fencing token.
         """
         if not caller.permissions.allows(permission, name):
             raise self.permission_denied(caller, PermissionGrant(permission, name.decode()))
@@ -235,7 +246,7 @@ class AccessControl:
             self.require(caller, Permission.LOCK, fence.lock.encode())
 
     def permission_denied(self, caller: Caller, grant: PermissionGrant) -> Problem:
-        """Count an authorization failure, and return the 403 problem for a caller whose token lacks `grant`."""
+        """Count an authorization failure, and return the 403 error for a caller that lacks the permission `grant`."""
         self.failures["forbidden"] += 1
         target = repr(grant.prefix) if grant.prefix else "everything"
         detail = (
@@ -246,7 +257,7 @@ class AccessControl:
         return Problem("forbidden", detail, headers=INSUFFICIENT_SCOPE, needs=str(grant))
 
     def authenticate(self, context: AuthContext) -> Caller:
-        """Return the caller that the request's token identifies, if the token is valid now.
+        """Return the caller that the request's access token identifies, if the token is valid now.
 
         Raises Problem if the token is missing or invalid, or TokenRefreshNeeded if the check must be repeated later.
         """
@@ -278,7 +289,10 @@ class AccessControl:
         return caller
 
     def _cannot_verify(self, context: AuthContext) -> Exception:
-        """Return TokenRefreshNeeded if the request can still wait for the tokens to be reloaded, or else a 503."""
+        """Return the exception for an access token that cannot be verified without reloading the token table.
+
+        The exception is TokenRefreshNeeded if the request can still wait for the reload, and a 503 error otherwise.
+        """
         if context.token_refresh_succeeded is None and context.route is None:
             return TokenRefreshNeeded(self.keyring.request_refresh())
         self.failures["unconfirmed"] += 1

@@ -50,7 +50,10 @@ class RequestGuard:
         self._valid_hosts: set[str] = set()
 
     def check(self, request: AnyRequest) -> None:
-        """Raise Problem http-version, bad-request, expectation-failed or forbidden if the request fails a check."""
+        """Check the request's HTTP version and its Host, Origin, Expect and Transfer-Encoding headers.
+
+        Raises a Problem with the code `http-version`, `bad-request`, `expectation-failed` or `forbidden`.
+        """
         if request.version not in (HttpVersion11, HttpVersion10):
             raise Problem("http-version", "Unsupported HTTP version. Send the request as HTTP/1.1.", close=True)
         headers = request.headers
@@ -97,7 +100,7 @@ class RequestGuard:
 
 
 def cors_headers(request: AnyRequest) -> str:
-    """Return the CORS header lines that let a web page read the response. The guard has already checked the origin."""
+    """Return the CORS header lines that let a web page read the response. The Origin must already have been checked."""
     origin = request.headers.get(hdrs.ORIGIN, "")
     return f"Access-Control-Allow-Origin: {origin}\r\nVary: Origin\r\n" if origin and origin.isascii() else ""
 
@@ -122,7 +125,7 @@ def to_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:
 
 
 def _check_transfer_encoding(request: AnyRequest) -> None:
-    """Raise Problem unless the Transfer-Encoding is `chunked`, the only one that this server can decode."""
+    """Raise an HTTP error unless the Transfer-Encoding is `chunked`, the only one that this server can decode."""
     coding = request.headers[hdrs.TRANSFER_ENCODING]
     if request.version == HttpVersion10:
         detail = "Invalid HTTP request: HTTP/1.0 does not support Transfer-Encoding. Nothing was done."

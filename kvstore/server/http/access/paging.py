@@ -1,4 +1,4 @@
-"""Builds one page of a listing from only those key ranges that the caller's token may see."""
+"""Builds one page of a listing from only those key ranges that the caller's access token may see."""
 
 from __future__ import annotations
 

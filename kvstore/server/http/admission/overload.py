@@ -37,9 +37,11 @@ from kvstore.server.http.responses.problems import Problem, overloaded, problem_
 from kvstore.server.http.responses.response import Response
 
 VITAL = "vital"
-"""The kind of request that admission control never rejects, such as a health check or a lease renewal."""
+"""The admission control class for requests that are never rejected, such as health checks and lease renewals."""
 NODE = "node"
-"""The kind of request that inspects or administers the cluster. Such requests are rare and have no adaptive limit."""
+"""The admission control class for requests that inspect or administer the cluster. They are rare, so their concurrency
+is not limited by latency.
+"""
 LONG_TARGET_S = 1.0
 """The latency target for listings and batches. It is long because each can contain a thousand operations."""
 WAITERS_MAX = 10_000
@@ -48,13 +50,19 @@ WAITERS_MAX = 10_000
 In a longer queue, the last waiter would exceed the longest allowed wait anyway.
 """
 WAITERS_SHARE = 0.75
-"""The share of a node's connections that may wait for locks. The rest ensures that holders can connect to release."""
+"""The fraction of a node's connections that may be used to wait for locks. The rest stay free so that lock holders can
+still connect to release their locks.
+"""
 HOT_S = 0.05
-"""The longest time for which a key is treated as hot after its primary has rejected a write."""
+"""After a key's primary has rejected a write as overloaded, this node rejects writes to that key itself for at most
+this long.
+"""
 HOT_SHARE = 0.25
-"""A key is treated as hot for at most this share of its queue's wait time, so that the queue never runs empty."""
+"""This node rejects writes to an overloaded key for at most this fraction of the wait that the key's primary reported,
+so that the primary's write queue never runs empty.
+"""
 HOT_KEYS_MAX = 1_000
-"""How many hot keys are remembered. When the table is full, it is cleared."""
+"""How many overloaded keys this node remembers. When the table is full, it is cleared."""
 OVERLOADED_DETAIL = (
     "Overloaded: this node has more requests than it can finish in time. Nothing was done. Retry after the time in "
     "Retry-After, with a longer pause after each rejection, or try another node."
@@ -70,7 +78,9 @@ class OverloadRejection(Exception):
         self.wait_s = wait_s
         """The current latency of this kind of request, which is sent in Retry-After."""
         self.admission = admission
-        """The controller whose adaptive limit was reached, or None if the request was rejected for another reason."""
+        """The admission controller whose concurrency limit was reached, or None if the request was rejected for another
+        reason.
+        """
 
     def response(self, method: str, receipt: str, request_id: str) -> Response:
         """Return the 503 response. `receipt` is the value of its KV-Receipt header, or empty for no such header."""
@@ -116,7 +126,9 @@ class OverloadController:
             "page": AdmissionController(target_s=LONG_TARGET_S, lag_s=self._lag_s),
             "batch": AdmissionController(target_s=LONG_TARGET_S, lag_s=self._lag_s),
         }
-        """Each kind of request has its own adaptive limit, because normal latency differs between the kinds."""
+        """The admission controller for each kind of request. Each kind has its own concurrency limit, because normal
+        latency differs between the kinds.
+        """
         self.waiters = LockWaiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks)
         self.starting_watches = 0
         self.rejection_delay = RejectionDelay(connections_opened)
@@ -128,13 +140,18 @@ class OverloadController:
         return self.lag.lag_s
 
     def active_requests(self, in_flight: int) -> int:
-        """Return `in_flight` minus the requests that only wait: lock waiters, new watches and delayed rejections."""
+        """Return the number of requests in flight that are doing work.
+
+        The count excludes requests that wait for a lock, watches that are starting, and rejections that are being
+        delayed.
+        """
         return in_flight - self.waiters.count - self.rejection_delay.delayed_count - self.starting_watches
 
     def admit(self, kind: str, in_flight: int, now_s: float) -> AdmissionController | None:
         """Admit a request, or raise OverloadRejection. `in_flight` includes the new request.
 
-        Return the controller that must count the request, or None if its kind has no adaptive limit.
+        Return the admission controller for this kind of request, or None if the kind has no concurrency limit of its
+        own.
         """
         if kind == VITAL:
             return None
@@ -170,7 +187,10 @@ class OverloadController:
         return False
 
     def rejects_again(self, admission: AdmissionController, now_s: float) -> bool:
-        """Return True, and count a rejection, if the limit is still reached and rejections are not being delayed."""
+        """Return whether an overloaded node can reject another request at once, and count the rejection if so.
+
+        That is the case if the concurrency limit is still reached and 503 responses are not being delayed.
+        """
         if self.rejection_delay.delay_s or not admission.is_full(now_s):
             return False
         self.rejected["slow"] += 1
@@ -181,13 +201,15 @@ class OverloadController:
 class HotKeys:
     """Remembers the keys whose primary has recently rejected a write because too many writes were queued.
 
-    The coordinator rejects further writes to such a key itself. Otherwise the primary would spend all its time
-    rejecting the writes that the other nodes forward to it.
+    The node that receives further writes to such a key rejects them itself. Otherwise the primary would spend all its
+    time rejecting the writes that the other nodes forward to it.
     """
 
     def __init__(self) -> None:
         self._waits: dict[bytes, tuple[float, float]] = {}
-        """For each hot key, the time at which the entry expires and the wait that the primary reported."""
+        """For each overloaded key, the time until which this node rejects writes to it, and the queue wait that the
+        key's primary reported.
+        """
 
     def record_rejection(self, key: bytes, wait_s: float, timeout_s: float) -> None:
         """Record that the key's primary rejected an unconditional write, which would have waited `wait_s` seconds."""
@@ -198,7 +220,7 @@ class HotKeys:
         self._waits[key] = asyncio.get_running_loop().time() + min(HOT_S, HOT_SHARE * wait_s), wait_s
 
     def wait_s(self, key: bytes, now_s: float) -> float:
-        """Return how long a write to a hot key would wait in the primary's queue, or 0 if the key is not hot."""
+        """Return the queue wait that an overloaded key's primary has reported, or 0 if the key is not overloaded."""
         if not self._waits or (entry := self._waits.get(key)) is None:
             return 0.0
         until_s, wait_s = entry
@@ -212,7 +234,11 @@ class LockWaiters:
     """Counts and limits the requests that are waiting for a lock at this node."""
 
     def __init__(self, count_max: int, admission: AdmissionController) -> None:
-        """Create the counter. `admission` controls lock requests; a waiter is taken out of its in-flight count."""
+        """Create the counter of lock waiters.
+
+        `admission` is the admission controller for lock requests. A request does not count as load there while it
+        waits.
+        """
         self.count_max = count_max
         self._admission = admission
         self.is_stopping = False
@@ -221,10 +247,16 @@ class LockWaiters:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Count one lock waiter for the duration of the block. Raises Problem quorum-unavailable or overloaded."""
+        """Count the request as a lock waiter inside the `with` block.
+
+        Raises a 503 error if the node is stopping or already has too many waiters.
+        """
         if self.is_stopping:
-            detail = "Unavailable: this node is stopping and accepts no lock waiters. Nothing was done."
-            raise Problem("quorum-unavailable", f"{detail} Try another node.", outcome="not-applied")
+            raise Problem(
+                "quorum-unavailable",
+                "Unavailable: this node is stopping and accepts no lock waiters. Nothing was done. Try another node.",
+                outcome="not-applied",
+            )
         if self.count >= self.count_max:
             raise overloaded(
                 f"Overloaded: {self.count_max:,} clients are already waiting for locks at this node. "

@@ -11,48 +11,67 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 WINDOW_S = 0.1
-"""The shortest measurement window outside a trial. A window covers a whole delay, because retries come in waves."""
+"""The shortest interval over which rejected requests are counted, except while a delay of 503 responses is on trial.
+The interval is at least as long as the current delay, because retries come in waves.
+"""
 OBSERVE_S = 1.0
-"""How long the rejection rate must be high before a trial delay starts."""
+"""How long the rate of rejected requests must be high before the node tries delaying its 503 responses."""
 OBSERVE_AGAIN_S = 0.2
-"""Replaces OBSERVE_S after a successful trial, because the same clients are probably still there."""
+"""The shorter wait before the node tries delaying 503 responses again, if delaying helped last time. The same clients
+are probably still there.
+"""
 TRIAL_RATIO = 3.0
-"""A trial delay starts when there are more than this many rejections for each served request.
+"""The node tries delaying its 503 responses when it rejects more than this many requests for each one that it serves.
 
-Twice the load that a node can serve gives a ratio of about 2, or about 4 if the clients run on the node's machine.
+For comparison, twice the load that a node can serve gives a ratio of about 2, or about 4 if the clients run on the
+node's machine.
 """
 TARGET_RATIO = 2.0
-"""While rejections are delayed, the delay is adjusted to leave about this many rejections for each served request."""
+"""The node adjusts the delay of its 503 responses so that it rejects about this many requests for each one that it
+serves.
+"""
 HARMLESS_PER_S = 500.0
-"""Up to this many rejections per second cost the node so little that they are never a reason to delay."""
+"""Rejecting up to this many requests per second costs so little that the node never delays its 503 responses for it."""
 TRIAL_DELAY_S = 0.2
-"""The delay that is tried first."""
+"""The delay that an overloaded node first tries for its 503 responses."""
 TRIAL_WARMUP_S = 0.1
-"""A trial ignores this much time plus one delay at its start, while clients that were rejected earlier still retry."""
+"""After it starts to delay 503 responses, the node waits this long, plus one delay, before it measures the effect.
+Until then, clients that were rejected earlier are still retrying.
+"""
 TRIAL_DELAYS_MEASURED = 2
-"""A trial measures the rejection rate for this many times the delay, because retries arrive in waves."""
+"""The effect of delaying 503 responses is measured over this many delay periods, because retries arrive in waves."""
 TRIAL_WINDOW_S = 0.05
-"""The length of a measurement window during a trial."""
+"""The interval over which rejected requests are counted while the node tests whether delaying 503 responses helps."""
 SUCCESS_SHARE = 0.6
-"""A trial succeeds if the rejection rate falls to this share of the rate before the trial."""
+"""Delaying 503 responses counts as effective if the rate of rejected requests falls to this fraction of its earlier
+value.
+"""
 DELAY_S_MIN = 0.01
-"""When the delay shrinks below this value, rejections are sent immediately again."""
+"""When the delay of 503 responses shrinks below this value, they are sent immediately again."""
 DELAY_S_MAX = 0.4
-"""The longest delay. It is less than half of the shortest timeout that common clients use."""
+"""The longest delay of a 503 response. It is less than half of the shortest timeout that common clients use."""
 INCREASE_FACTOR = 1.5
-"""The delay grows by this factor after a window with too many rejections."""
+"""The delay of 503 responses grows by this factor after a measurement interval with too many rejected requests."""
 DECREASE_FACTOR = 0.95
-"""The delay shrinks by this factor after a window without too many rejections."""
+"""The delay of 503 responses shrinks by this factor after a measurement interval with few enough rejected requests."""
 INEFFECTIVE_WINDOWS_MAX = 8
-"""Delaying stops after this many consecutive windows in which even the longest delay did not reduce the rejections."""
+"""The node stops delaying 503 responses if even the longest delay has not reduced the rejected requests for this many
+measurement intervals in a row.
+"""
 OPENED_PER_S_MAX = 500.0
-"""Delaying stops if clients open connections faster than this. A lower rate is normal turnover of clients."""
+"""The node stops delaying 503 responses if clients react by opening more connections per second than this. A lower rate
+is normal turnover of clients.
+"""
 BACKOFF_S = 5.0
-"""The pause after a failed trial. It doubles with each failure, since a trial can cost thousands of new connections."""
+"""If delaying 503 responses did not help, the node waits this long before it tries again. The wait doubles with each
+failure, because an attempt can make clients open thousands of connections.
+"""
 BACKOFF_S_MAX = 20.0
-"""The longest pause between two trials."""
+"""The longest wait between two attempts to slow clients down by delaying 503 responses."""
 STALE_S = 1.0
-"""If no request was rejected for this long after the end of a window, the overload is over and the state is reset."""
+"""If no request is rejected for this long after a measurement interval, the overload is over and 503 responses are no
+longer delayed.
+"""
 
 
 class _Stage(Enum):
@@ -86,12 +105,16 @@ class _WindowCounts:
 
 
 class RejectionDelay:
-    """Computes how long to delay each 503 response. It does no I/O, and callers pass in monotonic times in seconds.
+    """Computes how long an overloaded node delays each 503 response, to slow down clients that retry immediately.
 
-    When rejections far outnumber served requests, a trial delay starts. If the rejection rate falls, delaying continues
-    for as long as there are too many rejections. If it does not fall, the longest delay is tried as well, because a
-    very large number of clients retries often even with a short delay. If that fails too, or if clients respond by
-    opening connections, delaying stops. The next trial follows after a pause that grows with each failure.
+    When the node rejects far more requests than it serves, it tries a short delay. If the rejection rate falls, the
+    node keeps delaying for as long as there are too many rejections.
+
+    If the rate does not fall, the node tries the longest delay, because a short one is not enough for a very large
+    number of clients. If that fails too, or if clients react by opening more connections, the node stops delaying. It
+    tries again after a pause that grows with each failure.
+
+    This class does no I/O. Callers pass in monotonic times in seconds.
     """
 
     __slots__ = ("_backoff_s", "_connections_opened", "_counts", "_ends_s", "_ineffective_windows", "_next_trial_s",
@@ -105,11 +128,11 @@ class RejectionDelay:
         self._ends_s = float("-inf")
         self._next_trial_s = float("-inf")
         self._counts = _WindowCounts()
-        """The counts of the current measurement window."""
+        """The numbers of rejected and served requests in the current measurement interval."""
         self._observe_s = OBSERVE_S
         self._backoff_s = BACKOFF_S
         self._rate_before_trial = 0.0
-        """The rejections per second before the latest trial began."""
+        """The rejected requests per second before the node last started to delay its 503 responses."""
         self.delayed_count = 0
         """The number of responses that are being delayed now. The code that delays them updates this count."""
         self.delay_s = 0.0
@@ -137,7 +160,10 @@ class RejectionDelay:
         return TRIAL_WINDOW_S if self._stage is _Stage.TRIAL else max(WINDOW_S, self.delay_s)
 
     def _close_window(self, now_s: float) -> None:
-        """Evaluate the current measurement window. Only a rejection closes a window, so it may have run overtime."""
+        """End the current measurement interval, and use its counts to start, adjust or stop the delay of 503 responses.
+
+        This method runs only when a request is rejected, so the interval may have lasted longer than planned.
+        """
         counts = self._counts
         self._counts = _WindowCounts()
         counts.seconds = now_s - self._ends_s + self._window_s
@@ -200,7 +226,7 @@ class RejectionDelay:
             self._enter(_Stage.IMMEDIATE, 0.0)
 
     def _give_up(self, now_s: float) -> None:
-        """Stop delaying rejections because the delay does not help, and back off before the next trial."""
+        """Stop delaying 503 responses because the delay does not help, and wait a while before trying again."""
         self._next_trial_s = now_s + self._backoff_s
         self._observe_s = OBSERVE_S
         self._backoff_s = min(2 * self._backoff_s, BACKOFF_S_MAX)

@@ -1,12 +1,12 @@
-"""Limits the bytes of values that the requests at this node work on at the same time.
+"""Limits the memory that concurrent requests use for values on this node.
 
 The size of a request says little about its cost. A delete makes each replica load the old value, and a transaction
-holds several copies of every value that it names. So a request first reserves the size of the values that it sends and
-of the stored values that it names. It waits in a queue until that much is free, and gets a 503 if the wait would leave
-it too little time. A request holds one reservation at most, so requests never wait for each other in a cycle.
+holds several copies of each value. So a request first reserves memory for the values that it sends and for the stored
+values of its keys. It waits in a queue until that much is free, and gets a 503 if the wait would use up most of its
+timeout. A request holds at most one reservation, so requests cannot deadlock.
 
-Requests for small values reserve nothing. When a size is not in memory, a few requests at a time assume the largest
-value, which spares them the lookup.
+Requests for small values reserve nothing. If the size of a stored value is not cached, a few requests at a time may
+skip the lookup and reserve the maximum value size instead.
 """
 
 from __future__ import annotations
@@ -36,34 +36,39 @@ A node needs several times this much memory for the copies in messages, transact
 a replica for the requests at other nodes.
 """
 ASSUMED_BYTES = 8 << 20
-"""A separate budget for requests that do not know the size of a stored value, and so reserve the maximum size."""
+"""A separate memory budget for requests that do not know the size of a stored value, and so reserve the maximum size.
+"""
 SMALL_BYTES = 16 << 10
-"""A request whose values total at most this size reserves nothing. Only the number of such requests is limited."""
+"""A request whose values total at most this size does not need to reserve memory. Only the number of such requests is
+limited.
+"""
 WAIT_SHARE = 0.7
-"""The share of its timeout that a request may spend waiting for the value budget."""
+"""The fraction of its timeout that a request may spend waiting to reserve memory for its values."""
 LOOKUP_SHARE = 0.25
 """The share of its timeout that a request may spend looking up the sizes of stored values."""
 SEND_CHECKS = 100
-"""How many times to check whether a client has read a large response, before its reservation is released anyway."""
+"""How many times to check whether a client has read a large response, before the memory reserved for that response is
+released anyway.
+"""
 SEND_CHECK_S = 0.01
 NO_WAIT_S = 0.01
-"""A wait for the value budget that is shorter than this is not subtracted from the request's timeout."""
+"""If a request waits less than this to reserve memory for its values, the wait is not subtracted from its timeout."""
 
 Sizes = dict[bytes, int]
 Edits = Sequence[tuple[bytes, AtomicOperation]]
 
 
 class BudgetedRequest(Protocol):
-    """The part of a RequestContext that the value budget uses."""
+    """The part of a RequestContext that is needed to reserve memory for the request's values."""
 
     params: QueryParams
 
     def hold_reservation(self, reservation: Reservation | None) -> None:
-        """Keep a reservation until the request ends, and release the request's previous one."""
+        """Keep a memory reservation until the request ends, and release the request's previous reservation."""
 
 
 class ValueBudget:
-    """Limits the bytes of values in use at one node. A request keeps its reservation until it ends."""
+    """Limits the memory that requests use for values on one node. A request keeps its reservation until it ends."""
 
     def __init__(
         self, backend: NodeBackend, view: ClusterView, value_bytes_max: int, wall_ms: Callable[[], int]
@@ -144,7 +149,9 @@ class ValueBudget:
         return None, await self.reserve(context, sent + max(read, sum(sizes.values())), began_s)
 
     async def reserve(self, context: BudgetedRequest, size: int, began_s: float | None = None) -> float:
-        """Wait until `size` bytes can be reserved. Raises Problem overloaded if the wait takes too long.
+        """Reserve `size` bytes of memory for a request, waiting if necessary.
+
+        Raises a 503 error if that takes too long.
 
         Return the seconds left of the request's timeout, counted from `began_s` or else from now.
         """
@@ -159,7 +166,10 @@ class ValueBudget:
         return _left_s(context, began_s)
 
     async def _sizes(self, context: BudgetedRequest, keys: Iterable[bytes], *, quorum: bool = False) -> Sizes:
-        """Return the bytes that replicas load for each key. For `quorum`, see ValueSizes.look_up."""
+        """Return the size of each key's stored value.
+
+        With `quorum`, ask a majority of replicas instead of the cache.
+        """
         known_size = self._backend.known_size
         sizes = {}
         unknown = []
@@ -173,7 +183,10 @@ class ValueBudget:
         return cast(Sizes, sizes)
 
     async def _live_sizes(self, context: BudgetedRequest, keys: Collection[bytes], began_s: float) -> Sizes:
-        """Return value sizes that are reliable enough to reject a request: read from a majority, and not expired."""
+        """Return the sizes of the keys' values as read from a majority of replicas, counting an expired value as 0.
+
+        Unlike cached sizes, these sizes are reliable enough to reject a request as too large.
+        """
         sizes = dict.fromkeys(keys, 0)
         for key, entry in (await self._look_up(context, keys, quorum=True)).items():
             if not (is_intent(entry.record) or entry.record.is_expired(self._wall_ms())):
@@ -196,7 +209,7 @@ class ValueBudget:
 def release_when_sent(
     reservation: Reservation, transport: asyncio.WriteTransport, checks_left: int = SEND_CHECKS
 ) -> None:
-    """Release the reservation of a large response once the client has read it, or has had a second to do so.
+    """Release the memory reserved for a large response once the client has read it, or after one second.
 
     Otherwise the node would produce large responses faster than clients read them, and would have to disconnect
     clients.

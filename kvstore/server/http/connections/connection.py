@@ -43,13 +43,18 @@ STALLED_S = 1.0
 SLOW_READER_S = 30.0
 """A client that leaves a response unread for this long is disconnected, so that it cannot pin values in memory."""
 NEVER_S = 1e8
-"""A timeout that never expires. It disables aiohttp's keep-alive timer, which does not see fast path responses."""
+"""A timeout that never expires. It disables aiohttp's keep-alive timer, which would treat a connection as idle while
+its requests bypass aiohttp.
+"""
 
 log = structlog.get_logger()
 
 
 class ServerConnection(web.RequestHandler):
-    """The asyncio protocol of one client connection. It adds the fast path and timeouts to aiohttp's RequestHandler.
+    """The asyncio protocol of one client connection.
+
+    It extends aiohttp's RequestHandler with timeouts, and with a fast path that serves common requests without
+    aiohttp's parser.
 
     The added attributes have no leading underscore, so that they cannot collide with aiohttp's private attributes.
     """
@@ -62,7 +67,10 @@ class ServerConnection(web.RequestHandler):
         send_buffers: SendBufferBudget,
         on_stream_start: Callable[[ServerConnection], None],
     ) -> None:
-        """Create the protocol. If `header_cache` is None, the fast path is off."""
+        """Create the protocol of one connection.
+
+        If `header_cache` is None, aiohttp parses and handles every request.
+        """
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
@@ -83,13 +91,17 @@ class ServerConnection(web.RequestHandler):
         self.raw_transport: asyncio.Transport | None = None
         """The transport. aiohttp drops its own reference on close, when there may still be bytes left to write."""
         self.waiting_client: WaitingClient | None = None
-        """The lock wait or watch that must be notified if the connection closes."""
+        """The request on this connection that is waiting for a lock or watching keys. It is notified if the connection
+        closes.
+        """
         self.client_info = ClientInfo(connection=self)
         self.has_received_data = False
         self.fast_path_busy = False
-        """True while the fast path has a request, or has sent a response that is blocked by a slow client."""
+        """True while a request that bypassed aiohttp is being handled, or while its response waits for a slow client to
+        read it.
+        """
         self.fast_request: FastRequest | None = None
-        """The fast path request that is waiting for its response."""
+        """The request that bypassed aiohttp's parser and is waiting for its response, if there is one."""
         self.fast_path_waiter: asyncio.Future[None] | None = None
         self.aiohttp_busy = False
         """True if aiohttp has received bytes to which it has not responded yet."""
@@ -98,9 +110,9 @@ class ServerConnection(web.RequestHandler):
         self.pending_bytes = b""
         """The bytes that were passed to aiohttp and belong to requests that it has not started yet."""
         self.knows_boundaries = True
-        """True while it is known where each request starts in the byte stream.
+        """True while the connection knows where each request starts in the byte stream.
 
-        Once this is False, the connection no longer uses the fast path, and `pending_bytes` holds only the last read.
+        Once this is False, every request goes through aiohttp's parser, and `pending_bytes` holds only the last read.
         """
         self.body_bytes_left = 0
         """The bytes that have yet to arrive for the body of aiohttp's current request."""
@@ -111,7 +123,7 @@ class ServerConnection(web.RequestHandler):
         self.idle_timer: asyncio.TimerHandle | None = None
         self.slow_reader_timer: asyncio.TimerHandle | None = None
         self.on_writable: Callable[[], None] | None = None
-        """If the connection carries a watch, the function to call when a blocked connection can be written to again."""
+        """If the connection streams a watch, the function to call when its full write buffer has drained."""
 
     @property
     def is_busy(self) -> bool:
@@ -150,7 +162,10 @@ class ServerConnection(web.RequestHandler):
             self.waiting_client.notify_disconnect()
 
     def data_received(self, data: bytes) -> None:
-        """Pass received bytes to the fast path or to aiohttp. aiohttp calls this with no data to resume parsing."""
+        """Handle received bytes directly if they are one request with cached headers, or else pass them to aiohttp.
+
+        aiohttp also calls this method with no data, to resume parsing.
+        """
         if data:
             if not self.has_received_data:
                 self.record_certificate()
@@ -168,7 +183,7 @@ class ServerConnection(web.RequestHandler):
             self.close_if_reading_paused()
 
     def pause_writing(self) -> None:
-        """Count the connection's write buffer and start the slow reader timeout, because the client is behind."""
+        """Handle a full write buffer: count its bytes against the node's limit, and start the slow client timeout."""
         super().pause_writing()
         if self.raw_transport is not None:
             self.send_buffers.add(self.raw_transport)
@@ -224,9 +239,9 @@ class ServerConnection(web.RequestHandler):
             self.force_close()
 
     def close_if_reading_paused(self) -> None:
-        """Close the connection of a waiting client that has sent so much more data that aiohttp has stopped reading.
+        """Close the connection if aiohttp has stopped reading it while its request waits for a lock or watches keys.
 
-        Without reading from the socket, the node would not notice if the client disconnected.
+        aiohttp stops reading when the client sends too much further data. The node would then not notice a disconnect.
         """
         if self.transport is not None and not self.transport.is_reading():
             self.force_close()
@@ -234,7 +249,7 @@ class ServerConnection(web.RequestHandler):
     # -- The fast path -----------------------------------------------------------------------------------------------
 
     def on_fast_response(self, response: Response) -> None:
-        """Serialize and send the response to the current fast path request."""
+        """Serialize and send the response to the current request that bypassed aiohttp's parser."""
         request = self.fast_request
         self.fast_request = None
         if request is None:
@@ -259,7 +274,7 @@ class ServerConnection(web.RequestHandler):
             self.release_fast_path()
 
     def release_fast_path(self) -> None:
-        """Mark the fast path as free, and wake up the aiohttp request that was waiting behind it."""
+        """Record that the request that bypassed aiohttp is done, and wake up the next request on the connection."""
         self.fast_path_busy = False
         waiter = self.fast_path_waiter
         self.fast_path_waiter = None
@@ -267,7 +282,10 @@ class ServerConnection(web.RequestHandler):
             waiter.set_result(None)
 
     async def wait_for_fast_path(self) -> None:
-        """Wait until the fast path has sent its response. Raises ConnectionResetError if the connection closes."""
+        """Wait until the response to an earlier request that bypassed aiohttp has been sent.
+
+        Raises ConnectionResetError if the connection closes.
+        """
         if self.fast_path_busy:
             self.fast_path_waiter = asyncio.get_running_loop().create_future()
             await self.fast_path_waiter
@@ -287,7 +305,7 @@ class ServerConnection(web.RequestHandler):
         self.pending_bytes = self.pending_bytes + data if self.knows_boundaries else data
 
     def aiohttp_request_started(self, request: web.BaseRequest) -> None:
-        """Remove a request that aiohttp has started from `pending_bytes`, and offer its headers to the header cache."""
+        """Drop a request that aiohttp has started handling from `pending_bytes`, and cache its parsed headers."""
         self.aiohttp_serving = True
         if self.knows_boundaries:
             pending = self.pending_bytes
@@ -327,7 +345,10 @@ class ServerConnection(web.RequestHandler):
 
 @contextlib.contextmanager
 def track_client(connection: ServerConnection, waits: bool) -> Iterator[WaitingClient]:
-    """Track whether the client stays connected during the block. Disconnect callbacks run only if `waits` is true."""
+    """Yield an object that tells whether the request's client is still connected.
+
+    Its disconnect callbacks run only if `waits` is true, which means that the request may wait for a long time.
+    """
     client = WaitingClient(connection, waits)
     if waits:
         connection.waiting_client = client

@@ -1,4 +1,4 @@
-"""Parses requests for the fast path by reusing headers that aiohttp has parsed before.
+"""Parses HTTP requests quickly by reusing headers that aiohttp has parsed before.
 
 A client nearly always sends the same headers as in its previous request. So the headers that aiohttp parsed are cached
 under their raw bytes, and a request with the same bytes skips the parser. The cache also matches headers that differ
@@ -30,13 +30,17 @@ ENTRIES_MAX = 512
 HEADER_BYTES_MAX = 1_024
 """The headers of a request are cached only if together they are no longer than this, which bounds the cache's size."""
 PARSE_CACHE_MAX = 64
-"""The most derived values, such as one per query string, that are kept with one set of cached headers."""
+"""The most cached parse results, such as one for each query string, that are kept with one set of cached headers."""
 _TARGET = rb"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{0,4000}"
 """Matches a request target that aiohttp would accept unchanged: not too long, and only plain RFC 3986 characters."""
 _PATHS = {**shared_calls.PATHS, "HEAD": (KEYS,), "POST": (*shared_calls.PATHS["POST"], CALLS)}
-"""The fast path routes by method: /v1/calls and the routes that it can carry. They do not need aiohttp's request."""
+"""The paths, by HTTP method, whose requests may bypass aiohttp's parser. Their handlers do not need aiohttp's request
+object.
+"""
 _METHOD = "|".join(f"{method}(?= (?:{'|'.join(paths)})(?!(?<=/)[ ?]))" for method, paths in _PATHS.items()).encode()
-"""Matches a method that is followed by one of its fast path routes, unless the path lacks its key or name."""
+"""Matches the method at the start of a request line, but only if the path that follows may bypass aiohttp's parser. A
+path that lacks its key or lock name does not match.
+"""
 _REQUEST_LINE = re.compile(rb"(%b) (%b) HTTP/1\.1\r\n" % (_METHOD, _TARGET))
 _VARIABLE_HEADER = re.compile(
     rb"\r\n(Content-Length|If-Match|If-None-Match|KV-Turn|Idempotency-Key|X-Request-Id|Traceparent"
@@ -44,9 +48,11 @@ _VARIABLE_HEADER = re.compile(
     rb": ([!-~]{1,128})(?=\r\n)",
     re.IGNORECASE,
 )
-"""Matches a header whose value changes with every request, if aiohttp's parser would leave the value unchanged."""
+"""Matches a header, such as Content-Length, whose value differs from request to request. Only values that aiohttp's
+parser would leave unchanged match.
+"""
 _INDEPENDENT_OF_PARSE_CACHE = frozenset({"content-length", "idempotency-key", "kv-lock-token", "kv-new-token"})
-"""Nothing in `CachedHeaders.parse_cache` depends on the values of these headers."""
+"""Requests that differ only in these headers can share cached parse results, because no such result depends on them."""
 _METHODS = {method.encode(): method for method in _PATHS}
 _UNSUPPORTED_HEADERS = (
     hdrs.TRANSFER_ENCODING,
@@ -56,7 +62,7 @@ _UNSUPPORTED_HEADERS = (
     sessions.HEADER,
     request_trace.HEADER,
 )
-"""A request with one of these headers needs processing that the fast path does not do, so it always goes to aiohttp."""
+"""A request with one of these headers needs extra processing, so it never bypasses aiohttp's parser."""
 
 
 class CachedHeaders:
@@ -90,7 +96,9 @@ class HeaderCache:
     def __init__(self) -> None:
         self._exact: dict[bytes, CachedHeaders] = {}
         self._templates: dict[tuple[bytes, ...], _HeaderTemplate] = {}
-        """The templates, keyed by the raw header bytes without the values that change."""
+        """Parsed headers, keyed by their raw bytes without the values that differ between requests, such as
+        Content-Length.
+        """
 
     def parse(self, data: bytes) -> tuple[FastRequest, bytes] | None:
         """Return the request and its body if `data` is exactly one request with cached headers, or else None."""
@@ -126,7 +134,10 @@ class HeaderCache:
                 _insert(self._templates, tuple(parts), _HeaderTemplate(cached, names))
 
     def _from_template(self, raw_headers: bytes) -> CachedHeaders | None:
-        """Build the headers from a cached template that differs only in variable values, or return None."""
+        """Build parsed headers from cached ones that differ only in per-request values such as Content-Length.
+
+        Return None if the cache has no such headers.
+        """
         parts = _VARIABLE_HEADER.split(raw_headers)  # The parts are: text, name, value, text, name, value, ..., text.
         values = parts[2::3]
         del parts[2::3]

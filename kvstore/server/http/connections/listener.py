@@ -15,11 +15,13 @@ from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.responses.response import Response
 
 EVICTION_RETRY_S = 0.05
-"""After a search has found no connection to evict, new connections are closed without a search for this long."""
+"""If the connection limit is reached and no idle connection can be evicted, new connections are closed at once for this
+long, without another search.
+"""
 
 
 class HttpListener(web.Server):
-    """The protocol factory of the HTTP server. At the connection limit, it closes an idle connection for a new one."""
+    """The protocol factory of the HTTP server. At the connection limit, it closes an idle connection to make room."""
 
     def __init__(self, dispatcher: Dispatcher, connections_max: int, sockets_max: int, *, fast_path: bool) -> None:
         """Create the listener.
@@ -78,7 +80,10 @@ class HttpListener(web.Server):
             self.streams.add(connection)
 
     def _connection_to_evict(self, new_connection: ServerConnection) -> ServerConnection:
-        """Return the oldest idle connection, or else the oldest one with a stalled body, or else the new connection."""
+        """Choose which connection to close at the connection limit.
+
+        The choice is the oldest idle connection, or else the oldest one whose upload has stalled, or else the new one.
+        """
         now_s = asyncio.get_running_loop().time()
         if now_s < self._next_search_s:
             return new_connection

@@ -9,7 +9,9 @@ import socket
 from collections.abc import Callable, Sequence
 
 ACCEPTS_PER_TICK = 32
-"""The most connections accepted per event loop iteration. Each adds a handle that wakes up for every new connection."""
+"""The most connections accepted per event loop iteration. Accepting one more needs another duplicate of the listening
+socket, and every duplicate wakes up for each new connection.
+"""
 BACKLOG = 4_096
 """How many connections may wait to be accepted, for example when many clients start together.
 

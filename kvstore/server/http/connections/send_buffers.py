@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 UNREAD_BYTES_MAX = 128 * 1024 * 1024
-"""The limit on unsent response bytes over all connections. It holds about a hundred values of the default maximum."""
+"""The limit on unsent response bytes over all connections. It fits about a hundred values of the default maximum size.
+"""
 
 
 class SendBufferBudget:
@@ -18,14 +19,19 @@ class SendBufferBudget:
 
     def __init__(self) -> None:
         self._bytes: dict[asyncio.WriteTransport, int] = {}
-        """The buffered bytes of each blocked connection, in the order in which the connections became blocked."""
+        """The unsent bytes of each connection whose client is not reading fast enough, in the order in which the
+        clients fell behind.
+        """
         self.bytes = 0
-        """The buffered bytes of all blocked connections together."""
+        """The total unsent response bytes of all connections whose clients are not reading fast enough."""
         self.disconnected = 0
-        """The number of connections that were closed to stay within the limit."""
+        """The number of connections that were closed to stay within the memory limit for unsent responses."""
 
     def add(self, transport: asyncio.WriteTransport) -> None:
-        """Count the write buffer of a blocked connection, and close older blocked connections if over the limit."""
+        """Count the unsent bytes of a connection whose client has fallen behind.
+
+        If the total then exceeds the limit, close the connections whose clients have been behind for longest.
+        """
         self.discard(transport)
         size = transport.get_write_buffer_size()
         self._bytes[transport] = size
@@ -37,5 +43,5 @@ class SendBufferBudget:
             oldest.abort()
 
     def discard(self, transport: asyncio.WriteTransport) -> None:
-        """Stop counting a connection, because its client has caught up or has disconnected."""
+        """Stop counting a connection's unsent bytes, because its client has caught up or has disconnected."""
         self.bytes -= self._bytes.pop(transport, 0)

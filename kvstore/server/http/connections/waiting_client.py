@@ -12,7 +12,9 @@ from aiohttp import web
 from kvstore.cluster.runtime.tasks import call_safely
 
 TCP_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
-"""The socket options for a waiting client. They detect a machine that has silently vanished within 25 seconds."""
+"""The TCP keepalive options for a client that waits for a lock or watches keys. They detect within 25 seconds that the
+client's machine has vanished.
+"""
 
 
 class WaitingClient:

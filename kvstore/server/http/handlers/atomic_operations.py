@@ -72,7 +72,9 @@ from kvstore.storage.request_log import RequestId
 
 JsonObject = dict[str, Any]
 _OPERATION_NAMES = {SetAction: b"set", AddAction: b"add", AppendAction: b"append", TouchAction: b"touch"}
-"""The name of each operation in the checksum of a request id. Replicas store that checksum, so do not change these."""
+"""The name under which each atomic operation enters the checksum that identifies a retried request. Replicas store that
+checksum, so do not change these names.
+"""
 
 
 async def incr(context: RequestContext) -> Response:
@@ -99,12 +101,12 @@ async def getset(context: RequestContext) -> Response:
 
 
 async def put(context: RequestContext) -> Response:
-    """Replay the recorded response to a PUT. The first attempt of a PUT is handled in kv.py."""
+    """Return the recorded response to a retried PUT with an Idempotency-Key. kv.py handles the first attempt."""
     return await write(context, SetAction(*await _read_value(context), context.params.keep_ttl))
 
 
 async def delete(context: RequestContext) -> Response:
-    """Replay the recorded response to a DELETE. The first attempt of a DELETE is handled in kv.py."""
+    """Return the recorded response to a retried DELETE with an Idempotency-Key. kv.py handles the first attempt."""
     await context.read_body(0)
     return await write(context, SetAction(None))
 
@@ -119,7 +121,7 @@ async def _read_value(context: RequestContext) -> tuple[bytes, str]:
 
 
 async def write(context: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction) -> Response:
-    """Apply an action to the key in the request's path, under the conditions given in the request's headers."""
+    """Run an atomic operation on the key in the request's path, if the conditions in the request's headers hold."""
     key = context.name
     headers = context.request.headers
     params = context.params
@@ -159,7 +161,10 @@ def _is_getset(action: object) -> bool:
 def _request_id_of(
     context: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction
 ) -> RequestId | None:
-    """Return the request id of the write, or None if it has none or must run as a transaction."""
+    """Return the client-generated id by which replicas detect a retry of this write.
+
+    Return None if the write has no such id, or if its value is so large that it must run as a transaction.
+    """
     if isinstance(action, SetAction) and action.returns_old:
         # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
         is_small = fits_request_log(action.value, action.content_type)
@@ -171,10 +176,10 @@ def _request_id_of(
 async def _getset_as_transaction(
     context: RequestContext, edit: AtomicOperation, request_id: RequestId
 ) -> tuple[list[OperationResult], TxnCompleted]:
-    """Run a getset that was rejected because the previous value does not fit into the key's request log.
+    """Run a getset as a transaction, because the previous value is too large for the key's log of recent requests.
 
-    The request log stores that rejection, so every attempt of the request ends up here. The transaction's idempotency
-    record then ensures that only one attempt is applied, and stores the previous value outside the key's record.
+    That log has recorded that the value did not fit, so every retry of the request also ends up here. The transaction's
+    idempotency record ensures that only one attempt is applied, and stores the previous value separately from the key.
     """
     context.has_idempotency_record = False
     if context.service.wall_ms() - request_id.created_ms > RETENTION_MS:  # The log can outlive the idempotency record.

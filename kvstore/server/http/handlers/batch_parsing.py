@@ -22,14 +22,17 @@ from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
 from kvstore.server.http.responses.problems import Problem
 
 FAST_PARSE_BYTES_MAX = 1 << 20
-"""The largest body that takes the fast path. That path holds the body in memory three times."""
+"""The largest batch body that is decoded in a single step. That way of decoding holds the body in memory three times.
+"""
 _OPERATION_SCHEMA = {
     "anyOf": [
         {"$ref": "#/components/schemas/Operation"},
         {"description": "An invalid operation gets an error as its result, and does not affect the others."},
     ]
 }
-"""The OpenAPI schema of one element of a batch. Any JSON is allowed, because it does not fail the whole request."""
+"""The OpenAPI schema of one operation in a batch. It allows any JSON, because an invalid operation does not fail the
+whole batch.
+"""
 
 
 class RawBatchBody(Struct, forbid_unknown_fields=True):
@@ -39,7 +42,7 @@ class RawBatchBody(Struct, forbid_unknown_fields=True):
 
 
 ReceivedOperation = BatchOperation | Raw
-"""An operation of a batch, either already decoded (on the fast path) or still raw JSON."""
+"""An operation of a batch, either already decoded or still raw JSON."""
 _decode_batch = msgspec.json.Decoder(BatchBody).decode
 _encode = msgspec.json.Encoder().encode
 _PUT_ONLY_FIELDS = ("value", "value_base64", "content_type", "ttl")
@@ -66,8 +69,9 @@ def parse_batch(body: bytes) -> Sequence[ReceivedOperation]:
 def _parse_fast(body: bytes) -> Sequence[ReceivedOperation] | None:
     """Decode a whole batch in one step. Return None if an operation is malformed or a field may occur twice.
 
-    Each JSON string has two quotes, and a body without escapes has no other quotes. So if the decoded batch encodes to
-    the same number of quotes as the body has, the decoder did not drop a duplicate field.
+    The decoder silently drops duplicate fields, so they are detected by counting quotes. In a body without escapes,
+    every quote starts or ends a string. If encoding the decoded batch again gives as many quotes as the body has, no
+    field was dropped.
     """
     if b"\\" in body:
         return None

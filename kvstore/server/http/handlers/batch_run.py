@@ -50,12 +50,15 @@ RESPONSE_BYTES_MAX = BATCH_BYTES_MAX
 IN_FLIGHT_MAX = 128
 """How many operations of one batch may be in flight, and how many may start in one event loop iteration.
 
-This is enough to fill the shared messages and commits, and too few to starve other requests.
+This many operations are enough to share network messages and disk commits efficiently, but too few to starve other
+requests.
 """
 IN_FLIGHT_BYTES_MAX = BUDGET_BYTES // 2
-"""The total size of the stored and sent values of the operations in flight. A larger operation runs alone."""
+"""The limit on the total size of the old and new values of a batch's operations in flight. An operation that exceeds
+the limit by itself runs alone.
+"""
 REFILL_FRACTION = 0.5
-"""More operations start once the number in flight has dropped to this fraction of IN_FLIGHT_MAX.
+"""More operations of a batch start once the number in flight has dropped to this fraction of IN_FLIGHT_MAX.
 
 If each finished operation started the next one, operations would soon go out in small groups, and each group would need
 its own messages and commits.
@@ -207,12 +210,18 @@ class BatchRun:
         return stored + len(request.value or b"") if isinstance(request, WriteRequest) else stored
 
     def _cannot_be_returned(self, request: KeyRequest) -> bool:
-        """Return True for a plain get of a large value, which is not worth reading once the response is full."""
+        """Return True for a get of a large value that can be skipped once the batch response is at its size limit.
+
+        A get is not skipped if it has a fencing token, or if the batch also writes its key.
+        """
         is_get = type(request) is ReadRequest and request.fence is None and request.key not in self._written_keys
         return is_get and self._cost(request) > SMALL_BYTES
 
     def _start(self, group: list[IndexedRequest]) -> None:
-        """Start a group of operations: strong writes without a fencing token in one backend call, others one by one."""
+        """Start a group of a batch's operations.
+
+        Strong writes without a fencing token go to the cluster together. All other operations are sent one by one.
+        """
         left_s = self._params.timeout_s - (self._clock() - self._started_s)
         strong_writes: list[IndexedRequest] = []
         for item in group:

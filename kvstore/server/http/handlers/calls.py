@@ -1,4 +1,4 @@
-"""Handles POST /v1/calls, in which several independent requests ("calls") share one HTTP request.
+"""Handles POST /v1/calls, which carries several independent requests ("calls") in one HTTP request.
 
 Each call is dispatched, authorised, counted and audited like a request of its own. The responses are streamed as the
 calls finish, so that a slow key does not delay the other calls.
@@ -24,9 +24,13 @@ from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import NOSNIFF, Response
 
 BODY_BYTES_MAX = 4 << 20
-"""The size limit of a shared request. It fits the largest number of calls, each with the largest body in base64."""
+"""The size limit of the body of POST /v1/calls. It fits the maximum number of sub-requests, each with the largest
+allowed body in base64.
+"""
 LINGER_S = 0.01
-"""How long a finished call waits for the other calls. Usually all finish in this time and need only one write."""
+"""How long the response to one sub-request of POST /v1/calls is held back to wait for the others. Usually all finish in
+this time, so one socket write sends them all.
+"""
 _HEADERS = f"Content-Type: application/x-ndjson\r\n{NOSNIFF}Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n"
 _STREAM_START = f"HTTP/1.1 200 OK\r\n{_HEADERS}Transfer-Encoding: chunked\r\n\r\n".encode()
 _INHERITED_HEADERS = (hdrs.HOST, hdrs.AUTHORIZATION)
@@ -37,18 +41,21 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 
 
 async def post_calls(context: RequestContext) -> None:
-    """Serve a shared request whose body may still be arriving."""
+    """Handle POST /v1/calls, which carries several sub-requests, when its body may still be arriving."""
     _SharedRequest(context).start(await context.read_body(BODY_BYTES_MAX))
 
 
 def begin_calls(context: RequestContext, body: bytes) -> None:
-    """Serve a shared request that has arrived whole, without a task."""
+    """Handle POST /v1/calls without creating an asyncio task, when the whole body has already arrived."""
     context.body_bytes = context.service.bodies.account_for(body, BODY_BYTES_MAX)
     _SharedRequest(context).start(body)
 
 
 def _parse(body: bytes) -> list[Call]:
-    """Parse and validate all calls of a shared request. Raises Problem, so that no call runs if any is malformed."""
+    """Parse and validate the sub-requests in the body of POST /v1/calls.
+
+    If any is malformed, raise so that none runs.
+    """
     try:
         calls = _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -56,7 +63,7 @@ def _parse(body: bytes) -> list[Call]:
     if not 0 < len(calls) <= shared_calls.CALLS_MAX:
         raise Problem(
             "bad-request",
-            f"Invalid number of calls: send 1 to {shared_calls.CALLS_MAX} in one request. Nothing was done.",
+            f"Invalid number of calls: /v1/calls takes 1 to {shared_calls.CALLS_MAX} sub-requests. Nothing was done.",
         )
     for index, call in enumerate(calls):
         is_allowed = shared_calls.may_share(call.method, call.target) and call.headers.keys() <= shared_calls.HEADERS
@@ -80,7 +87,7 @@ class _EndOfStream(Response):
 
 
 class _SharedRequest:
-    """Runs the calls of one request, and collects their responses."""
+    """Runs the sub-requests of one POST /v1/calls request, and collects their responses."""
 
     def __init__(self, context: RequestContext) -> None:
         self._context = context
@@ -90,7 +97,7 @@ class _SharedRequest:
         self._is_streaming = False
 
     def start(self, body: bytes) -> None:
-        """Parse the body of the shared request and dispatch all of its calls. Raises Problem."""
+        """Parse the body of POST /v1/calls and start all of its sub-requests. Raises Problem if the body is invalid."""
         context = self._context
         calls = _parse(body)
         outer = context.request.headers
@@ -121,7 +128,10 @@ class _SharedRequest:
             self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._flush)
 
     def _flush(self) -> None:
-        """Send the responses that are ready. HTTP/1.0 has no chunks, so its responses wait for the last call."""
+        """Stream the responses of the sub-requests that have finished.
+
+        HTTP/1.0 has no chunked encoding, so an HTTP/1.0 client gets all responses at the end.
+        """
         self._timer = None
         request = self._context.request
         transport = cast("asyncio.WriteTransport | None", self._context.client.transport)

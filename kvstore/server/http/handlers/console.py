@@ -1,4 +1,4 @@
-"""Serves the static files of the web console at /ui. They contain no data, so they need no token."""
+"""Serves the static files of the web console at /ui. They contain no data, so they need no access token."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""Forbids resources from other origins, inline scripts and styles, and turning any string into markup."""
+"""The web console's Content-Security-Policy. It forbids resources from other origins, inline scripts and styles, and
+inserting strings as HTML.
+"""
 
 
 def pages() -> dict[str, Callable[[RequestContext], Awaitable[Response]]]:

@@ -55,7 +55,9 @@ from kvstore.storage.record import Record
 _SANDBOX = "Content-Security-Policy: sandbox\r\n"
 """The header that stops a stored HTML page from running scripts in this node's origin when a browser opens it."""
 QUEUE_TICKETS_MAX = 16
-"""The number of keys for which one connection remembers a queue ticket (`KV-Turn`). This bounds its memory."""
+"""The number of keys for which one connection remembers the client's place in the queue of competing conditional writes
+(the `KV-Turn` header). The limit bounds memory use.
+"""
 
 _encode = msgspec.json.Encoder().encode
 
@@ -76,7 +78,8 @@ class _WriteHeaders(NamedTuple):
 
     condition: Condition
     preconditions: Preconditions | None
-    """Conditional headers that are too complex for `condition`, such as several ETags. See write_condition()."""
+    """The conditional headers that the cluster cannot check atomically with a write, such as a list of several ETags.
+    """
     fence: FencingToken | None
     content_type: str
     queue_ticket: int | None
@@ -111,7 +114,7 @@ class KeyHandlers:
         self.begin_get(context, b"")
 
     def begin_get(self, context: RequestContext, body: bytes) -> None:
-        """Start a read of a key without creating a task. The fast path calls this method directly."""
+        """Start a read of a key without creating an asyncio task. Requests that bypass aiohttp's parser enter here."""
         params = context.params
         cache_key = ("read", context.query)
         parsed = context.parse_cache.get(cache_key)
@@ -131,7 +134,7 @@ class KeyHandlers:
     async def _read_after_waiting(
         self, context: RequestContext, read: ReadRequest, condition: Preconditions | None
     ) -> None:
-        """Wait until the value budget has memory for the value, then start the read."""
+        """Wait until memory can be reserved for the value, then start the read."""
         left_s = await self._budget.reserve_key(context, read.key)
         read = replace(read, timeout_s=left_s)
         self._backend.begin_read(read, partial(context.build_and_send, self._read_response, context, read, condition))
@@ -146,7 +149,7 @@ class KeyHandlers:
         self._write(context, write_headers, value)
 
     def begin_put(self, context: RequestContext, body: bytes) -> None:
-        """Handle PUT of a key on the fast path, where the whole body has arrived and no task is needed."""
+        """Handle a PUT of a key whose whole body has already arrived, without creating an asyncio task."""
         write_headers = self._cached_write_headers(context)
         self._reject_if_hot_key(context, write_headers)
         context.body_bytes = self._service.bodies.account_for(body, self._value_bytes_max)
@@ -220,12 +223,12 @@ class KeyHandlers:
     async def _write_after_waiting(
         self, context: RequestContext, write: WriteRequest, preconditions: Preconditions | None
     ) -> None:
-        """Wait until the value budget has memory for the value, then start the write."""
+        """Wait until memory can be reserved for the value, then start the write."""
         left_s = await self._budget.reserve_key(context, write.key, len(write.value or b""))
         self._begin_write(context, replace(write, timeout_s=left_s), preconditions)
 
     def _begin_write(self, context: RequestContext, write: WriteRequest, preconditions: Preconditions | None) -> None:
-        """Send a write to the backend.
+        """Send a put or delete to the cluster.
 
         With `preconditions`, the first attempt only finds out the current version. If that version satisfies the
         preconditions, a second attempt writes on the condition that the key still has it.

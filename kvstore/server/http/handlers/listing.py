@@ -36,7 +36,7 @@ async def list_keys(context: RequestContext) -> Response:
 
 
 async def readable_page(context: RequestContext, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
-    """Return a page of the keys under the request's prefix that the caller may read, and the KV-Receipt text.
+    """Return a page of the keys under the request's prefix that the caller may read, and its KV-Receipt header.
 
     Raises Problem if the page cannot be read.
     """

@@ -75,7 +75,7 @@ def with_metrics(metrics: Metrics, operation: str, serve: Handler) -> Handler:
 
 @dataclass(frozen=True, slots=True)
 class LeaseHandlers:
-    """The handlers that locks and elections share. The two differ only in their JSON.
+    """The HTTP handlers for both locks and leader elections, which differ only in their JSON field names.
 
     The secret token of a lease is sent only once, in the response that grants the lease. The cluster stores only a
     digest of that token.
@@ -91,13 +91,13 @@ class LeaseHandlers:
     """Converts the status of a held lock to JSON."""
 
     async def acquire(self, context: RequestContext) -> Response:
-        """Handle POST: acquire the lease, waiting for at most the time that the request gives in `wait`."""
+        """Handle POST of a lock or election: acquire the lease, waiting for at most the request's `wait` time."""
         body = await context.read_json(lock_bodies.LOCK_BODY_BYTES_MAX, self.parse)
         token = lock_bodies.new_token(context.request.headers)
         lock_request = LockRequest(body.owner, token_digest(token), body.ttl_ms, body.permits)
         context.has_waited = body.wait_s > 0
         if context.has_waited and context.is_call:
-            raise invalid_parameter("wait", "a call in /v1/calls cannot wait for a lock; send it as a separate request")
+            raise invalid_parameter("wait", "a sub-request of /v1/calls cannot wait for a lock; send it separately")
         with track_client(cast(ServerConnection, context.client.connection), context.has_waited) as client:
             outcome = await self._acquire_and_measure(context, lock_request, body.wait_s, client)
             try:
@@ -212,7 +212,8 @@ def _unknown_grant_advice(ttl_ms: int) -> str:
 def _lease_fields(holder: outcomes.HolderStatus) -> JsonObject:
     """Return the JSON fields `lease` and `expires_in` for one holder of a lock.
 
-    `expires_in` is rounded down to tenths of a second. It is null if the lock manager did not reply.
+    `expires_in` is rounded down to tenths of a second. It is null if the node that tracks the lock's leases did not
+    reply.
     """
     left_s = None if holder.left_s is None else int(holder.left_s * 10) / 10
     return {"lease": duration_text(holder.ttl_ms / 1000), "expires_in": left_s}
@@ -231,7 +232,8 @@ def _describe_lock(lock: outcomes.LockStatus) -> JsonObject:
 def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObject:
     """Describe a lock together with its waiters, and say how long each client has held it or waited.
 
-    `held_for` is computed from the fencing token, which is the Unix time of the grant in milliseconds, or higher.
+    `held_for` is estimated from the fencing token, which is normally the Unix time in milliseconds at which the lock
+    was granted, but can be higher.
     """
 
     def seconds_since(then_ms: int) -> float:

@@ -23,7 +23,9 @@ from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 
 BODY_BYTES_MAX = 4_096
-"""The size limit of a request body. A node name and an address fit, even if every character is escaped."""
+"""The size limit of the body of a membership request. A node name and an address fit, even if every character is
+escaped.
+"""
 
 T = TypeVar("T")
 
@@ -40,7 +42,7 @@ class JoinBody(EmptyBody):
     ]
 
     def step(self) -> steps.MembershipStep:
-        """Return the step that adds the node. Raises BadRequest."""
+        """Return the membership change step that adds the node. Raises BadRequest."""
         return steps.Join(_parse_field("name", self.name, parse_name))
 
 
@@ -50,7 +52,7 @@ class LeaveBody(EmptyBody):
     name: Annotated[str, Meta(description="The name of the member to remove.", extra_json_schema={"use": "node name"})]
 
     def step(self) -> steps.MembershipStep:
-        """Return the step that removes the member. Raises BadRequest."""
+        """Return the membership change step that removes the member. Raises BadRequest."""
         return steps.Leave(_parse_field("name", self.name, parse_name))
 
 
@@ -69,7 +71,7 @@ class ReplaceBody(EmptyBody):
     ]
 
     def step(self) -> steps.MembershipStep:
-        """Return the step that replaces the old member with the new node. Raises BadRequest."""
+        """Return the membership change step that replaces the old member with the new node. Raises BadRequest."""
         return steps.Replace(_parse_field("old", self.old, parse_name), _parse_field("new", self.new, parse_name))
 
 
@@ -86,7 +88,7 @@ class AddressBody(EmptyBody):
     ]
 
     def step(self) -> steps.MembershipStep:
-        """Return the step that changes the member's peer address. Raises BadRequest."""
+        """Return the membership change step that sets the member's peer address. Raises BadRequest."""
         name = _parse_field("name", self.name, parse_name)
         address = _parse_field("address", self.address, parse_address)
         if address.is_wildcard:
@@ -109,7 +111,7 @@ class ZoneBody(EmptyBody):
     ]
 
     def step(self) -> steps.MembershipStep:
-        """Return the step that changes the member's zone. Raises BadRequest."""
+        """Return the membership change step that sets the member's zone. Raises BadRequest."""
         return steps.SetZone(
             _parse_field("name", self.name, parse_name), self.zone and _parse_field("zone", self.zone, parse_name)
         )
@@ -127,7 +129,7 @@ class ReplicasBody(EmptyBody):
     ]
 
     def step(self) -> steps.MembershipStep:
-        """Return the step that changes the number of replicas. Raises BadRequest."""
+        """Return the membership change step that sets the number of replicas. Raises BadRequest."""
         if not 1 <= self.replicas <= REPLICAS_MAX:
             raise invalid_parameter("replicas", f"the number of replicas must be from 1 to {REPLICAS_MAX}")
         return steps.SetReplicas(self.replicas)
@@ -137,7 +139,7 @@ class BalanceBody(EmptyBody):
     """The body of POST /v1/cluster/balance, which has no fields."""
 
     def step(self) -> steps.MembershipStep:
-        """Return the step that spreads the partitions evenly over the members."""
+        """Return the membership change step that spreads the partitions evenly over the members."""
         return steps.Balance()
 
 
@@ -179,7 +181,9 @@ STEPS: Mapping[str, type[_StepBody]] = {
     "replicas": ReplicasBody,
     "balance": BalanceBody,
 }
-"""The body type of each route that stages a step, by the last segment of the route's path."""
+"""The request body type of each route that stages a step of a membership change, by the last segment of the route's
+path.
+"""
 
 
 async def stage(body_type: type[_StepBody], context: RequestContext) -> Response:
@@ -191,12 +195,12 @@ async def stage(body_type: type[_StepBody], context: RequestContext) -> Response
 
 
 async def plan(context: RequestContext) -> Response:
-    """Handle GET /v1/cluster/plan: respond with what the staged steps would do."""
+    """Handle GET /v1/cluster/plan: respond with what the staged membership change would do."""
     return await _respond(context.service.backend.admin.plan(), is_read=True)
 
 
 async def commit(context: RequestContext) -> Response:
-    """Handle POST /v1/cluster/commit: start the staged change, and respond as soon as it has started."""
+    """Handle POST /v1/cluster/commit: start the staged membership change, and respond as soon as it has started."""
     body = await _read_body(context, CommitBody)
     return await _respond(context.service.backend.admin.commit(_optional_id("plan_id", body.plan_id)))
 
@@ -207,7 +211,7 @@ async def progress(context: RequestContext) -> Response:
 
 
 async def abort(context: RequestContext) -> Response:
-    """Handle POST /v1/cluster/abort: discard the staged steps, or roll back the running change."""
+    """Handle POST /v1/cluster/abort: discard the staged membership change, or roll back the running one."""
     await _read_body(context, EmptyBody)
     return await _respond(context.service.backend.admin.abort())
 
@@ -237,7 +241,7 @@ def _parse_field(field: str, text: str, parse: Callable[[str], T]) -> T:
 
 
 def _optional_id(field: str, value: str | UnsetType) -> str | None:
-    """Return the `plan_id` or `loss_id` of a request, or None if the field is absent.
+    """Return the id of the preview that the operator confirmed (`plan_id` or `loss_id`), or None if it is absent.
 
     An empty id is rejected. It usually comes from an unset variable in a script, and must not mean "any plan".
     """

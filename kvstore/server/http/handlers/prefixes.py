@@ -24,9 +24,13 @@ from kvstore.server.http.responses.receipts import batch_receipt
 from kvstore.server.http.responses.response import Response, json_response
 
 TIMEOUT_FRACTION = 0.5
-"""No further page is started after this fraction of the timeout, so that the last page can finish in time."""
+"""A prefix count or prefix delete starts no further page of keys after this fraction of its timeout, so that the last
+page can finish in time.
+"""
 DELETED_BYTES_MAX = 64 << 20
-"""The total size of the values that a prefix delete removes per page. Replicas load each value, which takes time."""
+"""The limit on the total size of the values that a prefix delete removes per page. Replicas load each value to delete
+it, which takes time.
+"""
 
 
 async def count(context: RequestContext) -> Response:

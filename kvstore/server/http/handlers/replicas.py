@@ -18,7 +18,9 @@ from kvstore.storage.ballot import version_text
 from kvstore.storage.record import is_intent
 
 SHOWN_BYTES_MAX = 64 * 1024
-"""How much of each replica's value is returned: more than a person reads. The SHA-256 covers the whole value."""
+"""How many bytes of each replica's value are returned for inspection. The SHA-256 in the response covers the whole
+value.
+"""
 
 
 async def list_compared(context: RequestContext) -> Response:
@@ -84,7 +86,7 @@ def _describe_replica(copy: ReplicaCopy) -> dict[str, Any]:
 
 
 def _value_preview(value: bytes) -> dict[str, str]:
-    """Return the start of a value as JSON fields. Text is returned as text even if the limit splits a character."""
+    """Return the first bytes of a value as JSON fields. A text value stays text even if the cut splits a character."""
     shown = value[:SHOWN_BYTES_MAX]
     try:
         return {"value": getincrementaldecoder("utf-8")().decode(shown, final=len(shown) == len(value))}

@@ -79,7 +79,10 @@ async def read(context: RequestContext) -> Response:
 
 
 def _is_included(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
-    """Return True if a record belongs in a backup. `registers` has the internal key prefixes the caller may read."""
+    """Return True if a stored key belongs in a backup.
+
+    `registers` lists the internal key prefixes the caller may read.
+    """
     if not key.startswith(REGISTER_PREFIX):
         return record.value is not None or record.fences is not None
     return txn_record_of(record).has_open_intents if key.startswith(TXN_RECORD_PREFIX) else key.startswith(registers)
@@ -110,7 +113,7 @@ def _snapshot_errors() -> Iterator[None]:
 
 
 async def restore(context: RequestContext) -> Response:
-    """Handle POST /v1/restore: write one part of a backup."""
+    """Handle POST /v1/restore: write one chunk of a backup into the cluster."""
     backend = context.service.backend
     limit = context.service.value_bytes_max
     part = await context.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, RestorePart))
@@ -122,12 +125,14 @@ async def restore(context: RequestContext) -> Response:
         if rows:
             await tokens.add_missing(backend.register(TOKENS_KEY), rows, STEP_TIMEOUT_S)
     except (TooFewReplicas, RegisterError) as error:
-        detail = f"Restore interrupted: {error if isinstance(error, TooFewReplicas) else 'too few members replied'}."
+        reason = error if isinstance(error, TooFewReplicas) else "too few members replied"
         if part.entries or part.is_last:
-            raise Problem("outcome-unknown", f"{detail} It is safe to run it again.", outcome="unknown") from None
-        raise Problem("quorum-unavailable", f"{detail} No key was written.") from None
+            raise Problem(
+                "outcome-unknown", f"Restore interrupted: {reason}. It is safe to run it again.", outcome="unknown"
+            ) from None
+        raise Problem("quorum-unavailable", f"Restore interrupted: {reason}. No key was written.") from None
     except SnapshotError as error:
-        raise Problem("restore-refused", f"{error}. {_effect_of_rejection(part)}.") from None
+        raise Problem("restore-refused", f"Restore rejected. {error}. {_effect_of_rejection(part)}.") from None
     return json_response({})
 
 
@@ -145,18 +150,18 @@ async def accept_partial(context: RequestContext) -> Response:
         detail = "Timeout: too few members replied in time. The restore may have been ended. It is safe to retry."
         raise Problem("outcome-unknown", detail, outcome="unknown") from None
     except SnapshotError as error:
-        raise Problem("restore-refused", f"{error}. Nothing was changed.") from None
+        raise Problem("restore-refused", f"Cannot accept the partial restore. {error}. Nothing was changed.") from None
 
 
 def _effect_of_rejection(part: RestorePart) -> str:
-    """Return the sentence that tells the client what a rejected part of a restore means for the data."""
+    """Return the sentence that tells the client whether any data was written when a restore request is rejected."""
     if part.entries or part.is_last:
         return "This request wrote nothing, but earlier requests may have written data, including this part"
     return "Nothing was changed"
 
 
 def _validate_part(part: RestorePart, value_bytes_max: int) -> list[tokens.TokenRecord]:
-    """Validate one part of a restore, and return the access tokens in it.
+    """Validate one chunk of a backup that is being restored, and return the access tokens in it.
 
     Raises KvstoreError if the part contains anything that an application could not have written to this cluster.
     """

@@ -30,7 +30,9 @@ from kvstore.server.http.responses.response import Response, json_response
 
 BODY_BYTES_MAX = 16_384
 GRANTS_MAX = 32
-"""The number of permissions that one token may have. A listing sends a separate request for each permitted prefix."""
+"""The most permissions that one access token may have. The number is limited because a key listing sends a separate
+request for each permitted prefix.
+"""
 CREATE_UNKNOWN = "The token may have been created, but its secret was not returned. Revoke it and create it again."
 REVOKE_UNKNOWN = "The token may still be valid. Revoke it again until that succeeds or the token is not found."
 _NAME = re.compile("[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
@@ -58,7 +60,10 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
 
 
 async def create(context: RequestContext) -> Response:
-    """Handle POST /v1/tokens: create a token. This is the only response that ever contains the token's secret."""
+    """Handle POST /v1/tokens: create an access token.
+
+    This is the only response that ever contains the token's secret.
+    """
     new = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, NewTokenBody))
     name = _validate_name(new.name)
     caller = context.caller
@@ -82,7 +87,7 @@ async def create(context: RequestContext) -> Response:
 
 
 async def list_all(context: RequestContext) -> Response:
-    """Handle GET /v1/tokens: list the tokens that the caller has permission to create."""
+    """Handle GET /v1/tokens: list the access tokens that the caller has permission to create."""
     with _token_table(context, "read") as register:
         rows = sorted(tokens.decode(await register.read(context.params.timeout_s)), key=lambda row: row.name)
     now_ms = context.service.wall_ms()
@@ -96,7 +101,7 @@ async def list_all(context: RequestContext) -> Response:
 
 
 async def revoke(context: RequestContext) -> Response:
-    """Handle DELETE /v1/tokens/{name}: revoke a token. This node rejects the token as soon as it has responded."""
+    """Handle DELETE /v1/tokens/{name}: revoke an access token. This node rejects it as soon as the response is sent."""
     name = _validate_name(context.name)
     service = context.service
     await context.read_body(0)
@@ -124,7 +129,7 @@ async def whoami(context: RequestContext) -> Response:
 def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) -> PermissionGrant | None:
     """Return the first permission that the caller may not grant or revoke, or None if there is no such permission.
 
-    Managing a token without permissions, such as one for monitoring, requires `admin` for all keys.
+    Managing an access token that has no permissions, such as one for monitoring, requires `admin` for all keys.
     """
     return next(
         (
@@ -137,10 +142,11 @@ def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) 
 
 
 def _validate_name(name: str) -> str:
-    """Return the name of a token if it is valid. The error omits the name, which could be a secret sent by mistake."""
+    """Validate the name of an access token and return it. The error omits the name, in case it is a pasted secret."""
     if name == tokens.ROOT:
         raise invalid_parameter(
-            "name", "root is reserved for the token in --root-token-file; to change it, replace that file on every node"
+            "name",
+            "the name root is reserved for --root-token-file; to change that token, replace the file on every node",
         )
     if not _NAME.fullmatch(name):
         raise invalid_parameter(
@@ -153,14 +159,15 @@ def _lifetime_ms(text: str) -> int:
     lifetime_ms = duration_ms("expires", text)
     if not 0 < lifetime_ms <= TTL_S_MAX * 1000:
         raise invalid_parameter(
-            "expires", "the lifetime must be above 0 and at most ten years; omit it for a token that never expires"
+            "expires",
+            "the token lifetime must be above 0 and at most ten years; omit it for a token that never expires",
         )
     return lifetime_ms
 
 
 @contextmanager
 def _token_table(context: RequestContext, verb: str, advice: str = "") -> Iterator[Register]:
-    """Yield the register that stores the tokens, and convert its errors to error responses.
+    """Yield the replicated table of access tokens, and convert errors in reading or updating it to HTTP errors.
 
     `verb` is "read" or "changed". `advice` tells the client what to do after an unknown outcome.
     """

@@ -106,7 +106,7 @@ async def post_txn(context: RequestContext) -> Response:
 
 
 def _parse_body(context: RequestContext, body: bytes) -> tuple[list[tuple[bytes, AtomicOperation]], list[JsonObject]]:
-    """Validate and authorise a transaction. Return its elements, and the location of each one for error responses.
+    """Validate and authorise a transaction. Return its comparisons and operations, each with its index for errors.
 
     The decoded JSON is not kept after this function returns, because it holds a second copy of all values.
     """
@@ -135,7 +135,10 @@ def _parse_body(context: RequestContext, body: bytes) -> tuple[list[tuple[bytes,
 def _parse_element(
     context: RequestContext, element: TxnComparison | TxnOperation, location: JsonObject
 ) -> tuple[bytes, AtomicOperation]:
-    """Convert a comparison or an operation to its key and its internal form. Raises Problem with `location` added."""
+    """Parse one comparison or operation of a transaction, and return its key and its internal form.
+
+    Raises a Problem that includes `location`, the element's position in the request.
+    """
     try:
         key = validation.key(element.key.encode())
         if isinstance(element, TxnComparison):

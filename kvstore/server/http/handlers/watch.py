@@ -29,21 +29,26 @@ from kvstore.storage.ballot import version_text
 WATCHERS_MAX = 20_000
 """The upper limit for the number of open watch streams on one node."""
 CHECK_INTERVAL_S = 0.5
-"""How often each stream is checked for a revoked token, a slow client and a due heartbeat."""
+"""How often each watch stream is checked for a revoked access token, a slow client and a due heartbeat."""
 HEARTBEAT_AFTER_CHECKS = 4
-"""A stream gets a heartbeat after this many checks during which nothing was sent."""
+"""A watch stream gets a heartbeat after this many periodic checks during which nothing was sent."""
 BACKLOG_BYTES_MAX = 1024 * 1024
-"""A stream is reset if its unsent events exceed this size for more than SLOW_CHECKS_MAX checks in a row."""
+"""If a watch's unsent events exceed this size for more than SLOW_CHECKS_MAX periodic checks in a row, they are dropped
+and the client is told to list the keys again.
+"""
 BURST_BYTES_MAX = 32 * 1024 * 1024
-"""A stream is reset at once if its unsent events exceed this size."""
+"""If a watch's unsent events exceed this size, they are dropped at once and the client is told to list the keys again.
+"""
 SLOW_CHECKS_MAX = 2
-"""For how many checks in a row a stream may exceed BACKLOG_BYTES_MAX, so that a short burst does not reset it."""
+"""For how many periodic checks in a row a watch may have too many unsent events, so that a short burst does not make it
+drop them.
+"""
 CHUNK_BYTES = 64 * 1024
-"""One flush of a stream stops adding events once it has this many bytes."""
+"""One write to a watch's socket takes no further events once it has this many bytes."""
 FLUSHES_PER_TICK = 100
-"""How many streams are flushed in one event loop iteration, so that other requests are not starved."""
+"""How many watch streams are flushed in one event loop iteration, so that other requests are not starved."""
 CATCH_UP_POLL_S = 0.02
-"""How often a stream that is catching up checks whether its client has read the events sent so far."""
+"""How often a watch that is sending past events checks whether its client has read those sent so far."""
 STOPPING = "this node is stopping"
 TOO_SLOW = "events were dropped because the client read them too slowly"
 
@@ -61,7 +66,7 @@ class WatchStreams:
         self._due: deque[WatchStream] = deque()
         self._event: WatchEvent | None = None
         self._encoded: dict[bool, bytes] = {}
-        """The encodings of the most recent event: with its value (True) and without its value (False)."""
+        """The most recent watch event in encoded form, cached with its value (True) and without its value (False)."""
 
     async def serve(self, context: RequestContext) -> Response:
         """Handle GET and HEAD of /v1/watch. For GET, open a stream and return it as the response."""
@@ -88,13 +93,13 @@ class WatchStreams:
         return stream
 
     def stop(self) -> None:
-        """End all streams and reject new ones, so that the clients reconnect to other nodes."""
+        """End all watch streams and reject new ones, so that the clients reconnect to other nodes."""
         self._is_stopping = True
         for stream in self.open:
             stream.end(STOPPING)
 
     def encode(self, event: WatchEvent, values: bool) -> bytes:
-        """Return a change as a server-sent event, including the new value if `values` is true."""
+        """Return a change to a key as a server-sent event, including the new value if `values` is true."""
         if event is not self._event:
             self._event = event
             self._encoded = {}
@@ -107,7 +112,7 @@ class WatchStreams:
         return self._encoded[values]
 
     def flush_soon(self, stream: WatchStream) -> None:
-        """Queue a stream to be flushed in a later event loop iteration."""
+        """Schedule a watch stream to send its queued events in a later event loop iteration."""
         if not stream.is_due:
             if not self._due:
                 asyncio.get_running_loop().call_soon(self._flush_some)
@@ -151,7 +156,8 @@ class WatchStream(Response):
         self._idle_checks = 0
         self._slow_checks = 0
         self._reset_reason: str | None = None
-        """Set while a reset event is waiting to be sent. Events are dropped meanwhile, as the client must list again.
+        """Why the watch has lost events, until the client has been told so. Further events are dropped meanwhile,
+        because the client must list the keys again anyway.
         """
         self._end_reason: str | None = None
         self._ended = asyncio.Event()
@@ -197,7 +203,7 @@ class WatchStream(Response):
         await self._ended.wait()
 
     async def _wait_for_capacity(self) -> bool:
-        """Wait until the backlog is small. Return False if the stream has ended or was reset."""
+        """Wait until few events of the watch are unsent. Return False if the watch has ended or has dropped events."""
         while self._end_reason is None and not self._was_reset:
             if self._backlog_bytes < CHUNK_BYTES:
                 return True
@@ -227,14 +233,18 @@ class WatchStream(Response):
         self._streams.flush_soon(self)
 
     def end(self, reason: str) -> None:
-        """End the stream. The client can resume at another node from its last event id."""
+        """End the watch stream. The client can resume at another node from its last event id."""
         self._end_reason = self._end_reason or reason
         self._ended.set()
 
     # -- sending -----------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """End the stream if its token is invalid, reset it if its client is too slow, or schedule a heartbeat."""
+        """Run the periodic check of a watch stream.
+
+        End the stream if its access token is no longer valid. Drop its queued events if the client is too slow. If the
+        stream is idle, schedule a heartbeat.
+        """
         try:
             self._context.reauthenticate()
         except Problem:
@@ -247,7 +257,7 @@ class WatchStream(Response):
             self._streams.flush_soon(self)
 
     def flush(self) -> None:
-        """Send a pending reset, the next chunk of events, or a heartbeat, unless the socket's send buffer is full."""
+        """Send the watch's next events, a heartbeat or a notice of lost events, unless the socket's buffer is full."""
         if self.watch is None or not self._has_sent_headers or self._end_reason or self._connection.writing_paused:
             return
         if self._reset_reason is not None:

@@ -1,7 +1,7 @@
 """Provides idempotency for single-key writes and transactions.
 
-Their idempotency record is the stored outcome of the transaction. It is committed together with the write, so a retry
-can always learn whether the write was applied.
+The outcome of such a request is stored under its idempotency key in the same atomic commit as the write itself, so a
+retry can always learn whether the write was applied.
 """
 
 from __future__ import annotations
@@ -31,13 +31,19 @@ Edits = Sequence[tuple[bytes, AtomicOperation]]
 def fingerprints_of_write(
     context: RequestContext, key: bytes, edit: AtomicOperation, headers: Preconditions | None
 ) -> Fingerprints | None:
-    """Fingerprint a single-key write; return None if it has no idempotency key."""
+    """Return hashes that identify a single-key write, to detect an idempotency key reused for a different request.
+
+    Return None if the write has no idempotency key.
+    """
     conditions = None if headers is None else (headers.match, headers.unmodified_since_s, headers.none_match)
     return _fingerprints(context, [(key, edit)], conditions, partial(legacy.cluster_write, key, edit, conditions))
 
 
 def fingerprints_of_transaction(context: RequestContext, edits: Edits) -> Fingerprints | None:
-    """Fingerprint a transaction; return None if it has no idempotency key."""
+    """Return hashes that identify a transaction, to detect an idempotency key reused for a different request.
+
+    Return None if the transaction has no idempotency key.
+    """
     return _fingerprints(context, edits, None, partial(legacy.cluster_transaction, edits))
 
 

@@ -48,10 +48,11 @@ def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO
 
 
 def request_id_of(context: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:
-    """Return the request id of a single-key write, or None if its Idempotency-Key is not a request id.
+    """Return the request id in the Idempotency-Key of a single-key write, or None if the header is an ordinary key.
 
-    A write with a request id is raised to the strong level. Its result is stored in the request log of the written key,
-    not in an idempotency record. Raises BadRequest if the request or the cluster cannot use request ids.
+    A request id is an idempotency key in a special format that the Python client generates. A write that has one always
+    uses strong consistency, and its result is stored with the written key instead of in a separate record. Raises
+    BadRequest if the request or the cluster cannot use request ids.
     """
     key = context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
     if (request_id := request_ids.parse(key, zlib.crc32(value or b"", zlib.crc32(operation)))) is None:
@@ -71,7 +72,7 @@ def request_id_of(context: RequestContext, operation: bytes, value: bytes | None
 def reject_weak_automatic_key(context: RequestContext) -> None:
     """Raise BadRequest if a client library added an idempotency key to a weak or eventual write.
 
-    Storing an idempotency record takes a majority, which the application did not ask for.
+    An idempotency key needs a majority of replicas, but the application chose a level that works without one.
     """
     if context.params.idempotency in ("auto", request_ids.LOGGED) and context.params.level is not Level.STRONG:
         raise invalid_parameter(

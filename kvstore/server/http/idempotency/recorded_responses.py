@@ -36,7 +36,9 @@ from kvstore.server.http.responses.problems import Problem, idempotency_key_reus
 from kvstore.server.http.responses.response import REPLAYED, Response
 
 RESPONSE_IS_RECORDED = " This response is stored for its Idempotency-Key. To run the request again, use a new key."
-"""Appended to an outcome-unknown error that is stored as the response for an idempotency key."""
+"""The sentence that is appended to an `outcome-unknown` error when that error is stored as the response for an
+idempotency key.
+"""
 POLL_INTERVAL_S = 0.05
 """How often a retry reads the idempotency record while the first attempt is still running."""
 FINISH_RETRY_S = 0.25
@@ -58,12 +60,16 @@ class _ResponseRecord(Struct, array_like=True):
 
     fingerprint: bytes
     run_id: bytes
-    """Eight random bytes, followed by the two-byte id of the node that runs the request. Older releases omit the id."""
+    """Identifies the attempt that is running the request: eight random bytes, followed by the two-byte id of its node.
+    Older releases omit the node id.
+    """
     status: int = 0
     headers: str = ""
     compressed_body: bytes = b""
     versioned_fingerprint: bytes = b""
-    """Empty in a record from an older release, which compares only `fingerprint` and ignores this field."""
+    """A hash of the request in the newer format, used to detect a reused idempotency key. Older releases leave this
+    field empty and compare only `fingerprint`.
+    """
 
 
 def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
@@ -97,7 +103,7 @@ def _fingerprints_of(context: RequestContext, body: bytes) -> Fingerprints:
 
 
 class _IdempotentRun:
-    """Manages the idempotency record of one request: claims the key, runs the request, and stores the response."""
+    """Runs a request at most once: reserves its idempotency key, runs it, and stores the response for retries."""
 
     def __init__(self, context: RequestContext, fingerprints: Fingerprints) -> None:
         self._context = context
@@ -114,7 +120,10 @@ class _IdempotentRun:
         self._quorum_options = Level.STRONG, context.service.view.topology.majority, context.params.timeout_s
 
     async def replay(self) -> Response:
-        """Return the recorded response without claiming the key. Raises Problem, NoRecord or RecordUnreadable."""
+        """Return the response that is stored for the request's idempotency key, without writing anything.
+
+        Raises Problem, NoRecord or RecordUnreadable.
+        """
         record = (await read_record(self._context, self.key)).record
         assert record is not None
         self._context.has_idempotency_record = True
@@ -197,10 +206,10 @@ class _IdempotentRun:
         return response
 
     def _finish(self, entry: _ResponseRecord | None, condition: requests.Condition | None) -> asyncio.Task[None]:
-        """Start a task that replaces this request's running record with `entry`, or deletes it if `entry` is None.
+        """Start a task that replaces the "in progress" idempotency record with `entry`, or deletes it if None.
 
-        The task retries until the record would have expired, because until it succeeds a retry of the request cannot
-        learn the outcome.
+        A retry of the request cannot learn the outcome until this write succeeds. The task therefore keeps trying until
+        the record would have expired.
         """
 
         async def write_until_done(condition: requests.Condition | None) -> None:
@@ -218,7 +227,7 @@ class _IdempotentRun:
         return [member.node_id.to_bytes(2) for member in self._context.service.view.members if member.state == state]
 
     async def _read(self) -> tuple[_ResponseRecord | None, requests.Condition | None]:
-        """Read the idempotency record, and return it with the write condition that it is unchanged.
+        """Read the idempotency record, and return it with a compare-and-set condition for overwriting it.
 
         The record is None if it does not exist. Both are None if the read fails.
         """

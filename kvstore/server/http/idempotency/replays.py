@@ -1,9 +1,10 @@
-"""Looks for the idempotency record of a request before the node rejects that request.
+"""Checks whether a request that is about to be rejected is a retry of one that has already succeeded.
 
-Some rejections depend on the node's settings or state: the value limit, the default consistency level, the number of
-replicas, a full disk. The first attempt may have been applied at another node, or before a restart. So when a request
-with an Idempotency-Key meets such a rejection, it runs a second time without those checks. That run writes nothing: it
-only reads the record and returns the first response. If there is no record, the client gets the rejection.
+Some rejections depend on the node's settings or state: the value size limit, the default consistency level, the number
+of replicas, a full disk. The first attempt may have succeeded at another node, or before a restart.
+
+So a rejected request with an Idempotency-Key runs a second time without those checks. That run writes nothing and only
+looks up the stored response. If there is none, the client gets the rejection.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from kvstore.server.http.responses.problems import warn_of_earlier_attempt
 from kvstore.server.http.responses.response import Response
 
 LOOKUP_TIMEOUT_FRACTION = 0.25
-"""The fraction of the timeout that one read of the idempotency record may take, so that a rejection is not late."""
+"""The fraction of a request's timeout that may be spent looking up its idempotency key before rejecting it, so that the
+rejection still arrives in time.
+"""
 
 _DELIVERY_OPTIONS = ("consistency", "r", "w")
 _BUSY = frozenset({"quorum-unavailable", "overloaded"})
@@ -38,7 +41,7 @@ class RecordUnreadable(Exception):
 
 
 def replaying(serve: Handler) -> Callable[[RequestContext, KvstoreError], Awaitable[Response]]:
-    """Build the `replay` function of a route, which returns the recorded response or raises the original rejection.
+    """Return a function that gives a rejected retry the stored response of its first attempt, or else the rejection.
 
     While `context.is_replay_only` is set, the handler `serve` must call read_record() and must write nothing.
     """

@@ -15,11 +15,12 @@ from kvstore.server.http.responses.problems import Problem, overloaded
 from kvstore.server.http.responses.response import CONTINUE
 
 SMALL_BYTES = 64 << 10
-"""A body up to this size adds little to the cost of its request, so the adaptive byte limit does not apply to it."""
+"""A request body up to this size is cheap, so it is exempt from the limit that an overloaded node puts on body bytes.
+"""
 
 
 class BodyReader:
-    """Reads request bodies and counts their bytes. The bytes stay counted until the pipeline ends the request."""
+    """Reads request bodies and tracks the memory that they use. A body stays counted until its request ends."""
 
     def __init__(self, bytes_max: int, timeout_s: float, bytes_limit: Callable[[], float] = lambda: math.inf) -> None:
         """Create the body reader of a node.
@@ -56,7 +57,10 @@ class BodyReader:
         return await self._read_incrementally(request, limit)
 
     def account_for(self, body: bytes, limit: int) -> int:
-        """Count a body that has already arrived, and return its size. Raises Problem too-large or overloaded."""
+        """Count a body that has already arrived against the node's memory limit for bodies, and return its size.
+
+        Raises a Problem with the code `too-large` or `overloaded`.
+        """
         size = len(body)
         if size > limit:
             raise _too_large(limit)

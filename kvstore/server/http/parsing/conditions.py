@@ -1,4 +1,4 @@
-"""Parses the conditional request headers of RFC 9110 (section 13), fencing tokens and queue tickets.
+"""Parses the conditional headers of RFC 9110 (section 13), and the headers KV-Fence and KV-Turn.
 
 The condition of a write is never ignored, because that could overwrite another client's data. The cluster can check two
 things atomically with a write: one exact version, or whether the key exists. Any other condition, such as several ETags
@@ -100,10 +100,10 @@ def parse_preconditions(headers: Headers, *, is_read: bool) -> Preconditions | N
 
 
 def write_condition(headers: Headers, level: Level) -> tuple[Condition, Preconditions | None]:
-    """Return the condition for a PUT or DELETE, and the preconditions if the cluster cannot check them atomically.
+    """Convert the conditional headers of a PUT or DELETE to a write condition. Raises BadRequest.
 
-    In that case the condition is NEVER, and the caller passes the failed outcome to retry_condition(). Raises
-    BadRequest.
+    If the cluster cannot check the headers atomically, return the always-failing condition NEVER together with the
+    parsed headers. The failed write reveals the key's current version, which the caller passes to retry_condition().
     """
     if hdrs.CONTENT_RANGE in headers:
         raise invalid_parameter(hdrs.CONTENT_RANGE, "partial writes are not supported, so nothing was written")
@@ -119,8 +119,9 @@ def write_condition(headers: Headers, level: Level) -> tuple[Condition, Precondi
 
 
 def retry_condition(preconditions: Preconditions, outcome: WriteOutcome) -> Condition | None:
-    """Return the condition for retrying a failed write once, or None if the key's version fails the preconditions.
+    """Evaluate conditional headers against the key's version, as reported by a failed write.
 
+    If the headers are satisfied, return a condition on exactly that version for one more attempt, and otherwise None.
     If another client changes the key between the two attempts, the retry correctly fails with a conflict.
     """
     if not isinstance(outcome, Conflict) or outcome.fence is not None:
@@ -168,15 +169,16 @@ def parse_fence(text: str, level: Level, *, is_read: bool) -> FencingToken:
 
 
 def queue_ticket_from_headers(headers: Headers) -> int | None:
-    """Return the queue ticket in the KV-Turn header, or None if there is no such header. Raises BadRequest.
+    """Return the client's place in the queue of competing conditional writes, from the KV-Turn header.
 
-    A client gets the ticket with a 412 response and sends it with its retry. It sends 0 with a first attempt.
+    A client gets this ticket with a 412 response and sends it with its retry. It sends 0 with a first attempt. Returns
+    None if there is no such header, and raises BadRequest if the header is invalid.
     """
     text = headers.get(KV_TURN)
     if text is None:
         return None
     if not _TICKET.fullmatch(text):
-        raise invalid_parameter(KV_TURN, f"{text!a:.40} is not a queue ticket from an earlier response")
+        raise invalid_parameter(KV_TURN, f"{text!a:.40} is not the `turn` value from an earlier 412 response")
     return int(text)
 
 
@@ -197,7 +199,8 @@ def reject_conditions(headers: Headers) -> None:
     for name in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH, hdrs.IF_UNMODIFIED_SINCE):
         if name in headers:
             raise invalid_parameter(
-                name, "this header works only for one key, so nothing was written; use `compare` in a transaction"
+                name,
+                "conditional headers work only for one key, so nothing was written; use `compare` in a transaction",
             )
 
 

@@ -21,7 +21,10 @@ _TOO_DEEP = "the body is nested too deeply"
 
 
 def decode_json(body: bytes | msgspec.Raw, target_type: type[T]) -> T:
-    """Decode a JSON body as `target_type`, usually a struct that forbids unknown fields. Raises Problem bad-json."""
+    """Decode a JSON body as `target_type`, usually a struct that forbids unknown fields.
+
+    Raises Problem if that fails.
+    """
     try:
         return msgspec.json.decode(body, type=target_type)
     except msgspec.ValidationError as error:
@@ -34,7 +37,7 @@ def decode_json(body: bytes | msgspec.Raw, target_type: type[T]) -> T:
 
 
 def reject_duplicate_fields(body: bytes) -> None:
-    """Raise Problem bad-json if a JSON object has the same field twice, because parsers disagree on which one wins."""
+    """Reject a JSON body in which an object has the same field twice, because parsers disagree on which one wins."""
     try:
         _check_fields(body.decode())
     except UnicodeDecodeError:
@@ -48,7 +51,7 @@ def reject_duplicate_fields(body: bytes) -> None:
 
 
 def decode_strictly(body: bytes, target_type: type[T]) -> T:
-    """Decode a JSON body, and reject it if a field occurs twice. Raises Problem bad-json or too-large."""
+    """Decode a JSON body, and reject it if a field occurs twice. Raises Problem if it is invalid or too large."""
     outline = outline_of(body)
     decoded = decode_json(body, target_type)
     reject_duplicate_fields(outline)
@@ -70,7 +73,7 @@ def _explain_malformed(body: bytes, parser_message: str) -> str:
 
 
 def _skip_number(_: str) -> int:
-    """Return 0 for any JSON number. The checks ignore numbers, and Python refuses to convert very long ones."""
+    """Return 0 for any JSON number. Checking a body's structure needs no numbers, and Python rejects very long ones."""
     return 0
 
 

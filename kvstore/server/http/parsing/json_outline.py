@@ -14,16 +14,23 @@ from kvstore.server.http.responses.problems import Problem
 UNCHECKED_BYTES_MAX = 256 << 10
 """A JSON body up to this size is not checked, because it is cheap to parse whatever it contains."""
 ELEMENTS_MAX = 64 * OPERATIONS_MAX
-"""The limit on strings, commas and opening brackets in a JSON body. An operation with all fields has about 32."""
+"""The limit on the total number of strings, commas and opening brackets in a JSON body. One batch operation with all
+its fields has about 32 of them.
+"""
 TEXT_BYTES_MAX = BATCH_BYTES_MAX * 4 // 3 + (4 << 20)
 """The limit on all strings in a JSON body after decoding escapes. It covers base64 values, keys and other fields."""
 KEPT_STRING_BYTES_MAX = 256
-"""The outline keeps strings up to this length, which exceeds any field name even if every character is escaped."""
+"""Longer strings are emptied before a large JSON body is checked for duplicate fields. No field name is this long, even
+if every character is escaped.
+"""
 _STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"', re.DOTALL)
 
 
 def outline_of(body: bytes) -> bytes:
-    """Return a JSON body with its long strings emptied. Raises Problem too-large if the body must exceed the limits."""
+    """Return a copy of a JSON body with its long strings emptied, so that its structure is cheap to check.
+
+    Raises a 413 error if the body is too large to be a valid batch or transaction.
+    """
     if len(body) <= UNCHECKED_BYTES_MAX:
         return body
     pieces: list[bytes] = []
@@ -38,11 +45,13 @@ def outline_of(body: bytes) -> bytes:
         elements += 1 + sum(body.count(sign, at, start) for sign in (b",", b"[", b"{"))
         text += max(0, end - start - body.count(b"\\", start, end) - 4 * body.count(b"\\u", start, end))
         if elements > ELEMENTS_MAX:
-            raise _too_large(f"more fields than {OPERATIONS_MAX:,} operations can have", OPERATIONS_MAX)
+            raise _too_large(f"the body has more fields than {OPERATIONS_MAX:,} operations can have", OPERATIONS_MAX)
         if text > TEXT_BYTES_MAX:
-            raise _too_large(f"more than {BATCH_BYTES_MAX:,} bytes of values", BATCH_BYTES_MAX)
+            raise _too_large(f"the body has more than {BATCH_BYTES_MAX:,} bytes of values", BATCH_BYTES_MAX)
         if between > BATCH_BYTES_MAX:
-            raise _too_large(f"more than {BATCH_BYTES_MAX:,} bytes outside its strings", BATCH_BYTES_MAX)
+            raise _too_large(
+                f"the body has more than {BATCH_BYTES_MAX:,} bytes outside its JSON strings", BATCH_BYTES_MAX
+            )
         pieces.append(body[at:end] if end - start <= KEPT_STRING_BYTES_MAX else body[at:start] + b'""')
         at = end
     return b"".join(pieces)
@@ -58,6 +67,6 @@ def _end_of_string(body: bytes, start: int) -> int:
     return whole.end() if (whole := _STRING.match(body, start)) else len(body)
 
 
-def _too_large(excess: str, limit: int) -> Problem:
-    detail = f"Request too large: the body has {excess}. Nothing was done. Split it into several requests."
+def _too_large(reason: str, limit: int) -> Problem:
+    detail = f"Request too large: {reason}. Nothing was done. Split it into several requests."
     return Problem("too-large", detail, limit=limit)

@@ -33,7 +33,7 @@ def decode_name(raw: str) -> str:
 def percent_decode(raw: str, name: str, code: str = "bad-parameter") -> bytes:
     """Decode percent escapes, leaving `+` unchanged. Raises BadRequest with `name` and `code` for an invalid escape."""
     if "#" in raw:
-        raise invalid_parameter(name, "'#' must be written as %23", code)
+        raise invalid_parameter(name, "'#' must be written as %23 in a URL", code)
     if (invalid := _INVALID_ESCAPE.search(raw)) is not None:
         raise invalid_parameter(name, f"{invalid[0]!a} is not a valid percent escape; write '%' as %25", code)
     return unquote_to_bytes(raw.encode("utf-8", "surrogateescape"))

@@ -23,7 +23,9 @@ LOCK_BODY_BYTES_MAX = 4_096
 """The size limit of a lock request's body: about twice the longest owner name with every byte escaped."""
 VOTE_BODY_BYTES_MAX = VALUE_BYTES_MAX + LOCK_BODY_BYTES_MAX
 DEFAULT_TTL = "10s"
-"""The default lease duration. It outlasts a pause of the holder's process, and is short enough to wait out."""
+"""The default lease duration of a lock. It is long enough to survive a pause of the holder's process, and short enough
+that others do not wait long after the holder crashes.
+"""
 
 KV_LOCK_TOKEN = istr("KV-Lock-Token")
 KV_NEW_TOKEN = istr("KV-New-Token")
@@ -58,11 +60,11 @@ class AcquireBody(Struct, forbid_unknown_fields=True):
         float,
         Meta(
             description=f"How many clients may hold the lock at the same time, from 1 to {PERMITS_MAX}. The default is "
-            "1. The first client to acquire the lock sets this number.",
+            "1. The first client to acquire the lock sets the number of permits.",
             extra_json_schema={"override": {"type": "integer"}, "minimum": 1, "maximum": PERMITS_MAX},
         ),
     ] = 1
-    """The type is float because JSON Schema counts 2.0 as an integer."""
+    """How many clients may hold the lock at once. The type is float because JSON Schema counts 2.0 as an integer."""
 
 
 class CampaignBody(Struct, forbid_unknown_fields=True):
@@ -144,7 +146,7 @@ def new_token(headers: Headers) -> str:
     tokens = headers.getall(KV_NEW_TOKEN, None) or [secrets.token_hex(TOKEN_BYTES)]
     if len(tokens) != 1 or not _NEW_TOKEN.fullmatch(tokens[0]):
         raise validation.invalid_parameter(
-            KV_NEW_TOKEN, "send exactly one token of 32 to 256 random lowercase hexadecimal digits"
+            KV_NEW_TOKEN, "send exactly one lock token of 32 to 256 random lowercase hexadecimal digits"
         )
     return tokens[0]
 

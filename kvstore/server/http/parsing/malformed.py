@@ -54,7 +54,7 @@ def recover_request_line(error: BaseException | None, data: bytes) -> RequestLin
 
 
 def parse_error_problem(error: BaseException | None) -> Problem | None:
-    """Return the problem for an error of aiohttp's parser.
+    """Return the HTTP error for a request that aiohttp's parser has rejected.
 
     Return None if the request line is valid except for an unknown method. The caller knows the routes, so it can list
     the allowed methods.

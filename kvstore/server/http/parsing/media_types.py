@@ -13,7 +13,7 @@ from kvstore.server.http.responses.problems import Problem
 
 
 def require_acceptable(headers: Headers, media_type: str) -> None:
-    """Raise Problem not-acceptable if the request's Accept header excludes the media type of the response."""
+    """Raise a 406 error if the request's Accept header excludes the media type of the response."""
     accept = headers.get(hdrs.ACCEPT)
     if accept is None or accept == "*/*":
         return
@@ -46,7 +46,7 @@ def content_type_to_store(headers: Headers) -> str:
 
 
 def reject_content_encoding(headers: Headers) -> None:
-    """Raise Problem unsupported-media-type if the request body is compressed or otherwise encoded.
+    """Raise a 415 error if the request body is compressed or otherwise encoded.
 
     Values are stored exactly as they arrive, so a later read would return encoded bytes without declaring the encoding.
     """
@@ -63,7 +63,7 @@ def reject_content_encoding(headers: Headers) -> None:
 
 
 def require_json(headers: Headers) -> None:
-    """Raise Problem unsupported-media-type unless the request's Content-Type is JSON.
+    """Raise a 415 error unless the request's Content-Type is JSON.
 
     This prevents cross-site request forgery: any web page can send a form or plain text, but JSON needs a preflight.
     """

@@ -56,7 +56,7 @@ TIMEOUT_S_MAX = 60.0
 """
 LIST_LIMIT = 100
 NEVER = "never"
-"""The `ttl` value with which a touch request removes a key's TTL."""
+"""The `ttl` value that makes POST /v1/touch remove a key's TTL."""
 CACHED_QUERIES_MAX = 1_024
 """How many parsed queries each route caches. A few distinct queries make up nearly all traffic."""
 
@@ -84,7 +84,7 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     partition: int = 0
     key: bytes = b""
     at_least: int = 0
-    """The oldest version that the request may see, or 0 for no limit."""
+    """The oldest version of the key that the request may see, or 0 for no limit."""
     newer_than: int = 0
     """A read responds 304 unless the key's version is newer than this version. 0 means no such condition."""
     keep_ttl: bool = False
@@ -141,7 +141,7 @@ class QueryParser:
         return params
 
     def requested_level(self, query: str) -> str:
-        """Return the consistency level of a rejected request, or an empty string if the query is malformed."""
+        """Return the consistency level that a rejected request asked for, or an empty string if that is unclear."""
         try:
             fields = _split(query)
             return validation.level(fields["consistency"]) if "consistency" in fields else self._default_level

@@ -1,4 +1,4 @@
-"""Builds the audit log lines of a request: which token did what to which key, and with what status.
+"""Builds the audit log lines of a request: which access token did what to which key, and with what status.
 
 The lines never contain a value or the secret of a token.
 """
@@ -22,7 +22,7 @@ _UNAUDITED_SCOPES = (Scope.HEALTH, Scope.METRICS, Scope.ANYBODY)
 def audit_lines(context: RequestContext, routes: RouteTable, response: Response | None) -> list[dict[str, object]]:
     """Return the audit log lines of a request: one for each operation in its body, or else one for the request.
 
-    Requests for health checks, metrics and static files get no line, unless they had a token and were rejected.
+    Requests for health checks, metrics and static files get no line, unless they had an access token and were rejected.
     `response` is None if the client has disconnected.
     """
     path = context.request.raw_path.partition("?")[0]

@@ -47,7 +47,9 @@ class ClientInfo:
     certificate: str = ""
     """The common name in the client's TLS certificate, or empty if the client presented none."""
     queue_tickets: dict[bytes, int] = field(default_factory=dict)
-    """For each key at which the client lost a conditional write, the queue ticket (KV-Turn) for its next attempt."""
+    """For each key on which this client's conditional write lost to another client, its place in the queue for the
+    retry (the KV-Turn header).
+    """
     transport: asyncio.BaseTransport | None = None
     connection: asyncio.BaseProtocol | None = None
 
@@ -68,13 +70,18 @@ class Route:
     check_headers: HeaderCheck | None = None
     """Raises a KvstoreError if the request has headers that the route does not support."""
     serve_fast: Callable[[RequestContext, bytes], None] | None = None
-    """A synchronous handler that the fast path uses to avoid creating a task. It receives the complete body."""
+    """A synchronous handler for requests that arrive with their complete body. It saves the cost of creating an asyncio
+    task.
+    """
     replay: Callable[[RequestContext, KvstoreError], Awaitable[Response]] | None = None
-    """Returns the recorded response to a rejected request with an Idempotency-Key; see idempotency/replays.py."""
+    """Looks up the stored response to a request with an Idempotency-Key before it is rejected.
+
+    An earlier attempt may have succeeded.
+    """
 
 
 class RequestOwner(Protocol):
-    """The part of the Dispatcher that the rest of the pipeline uses. The Dispatcher documents the attributes."""
+    """The interface through which a request's context calls the Dispatcher. See Dispatcher for the attributes."""
 
     service: HttpService
     bodies: BodyReader
@@ -87,7 +94,7 @@ class RequestOwner(Protocol):
         """Return a new id for a request that has no valid X-Request-Id header."""
 
     def dispatch_call(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
-        """Handle one call of a `POST /v1/calls` request."""
+        """Handle one of the sub-requests in a `POST /v1/calls` request."""
 
     def finish(self, context: RequestContext, response: Response | None) -> None:
         """Do the bookkeeping for a request that has ended. `response` is None if the client has disconnected."""
@@ -124,11 +131,13 @@ class RequestContext:
         self.caller = dispatcher.anonymous_caller
         self.query = ""
         self.token_refresh_succeeded: bool | None = None
-        """Whether the node could reload the cluster's tokens for this request, or None if it did not have to."""
+        """Whether the node could reload the cluster's access tokens for this request, or None if it did not have to."""
         self.audit_entries: Iterable[dict[str, object]] = ()
         """The operations in the request body. Each one becomes a line in the audit log."""
         self.traced_keys: Iterable[bytes] = ()
-        """The keys that the request uses besides the one in its path. They are read only to trace an ended request."""
+        """The keys that the request uses besides the one in its path. They are needed only to build the request's trace
+        after it has ended.
+        """
         self._on_response: OnResponse | None = on_response
         self._reservation: Reservation | None = None
         self.route: Route | None = None
@@ -142,17 +151,20 @@ class RequestContext:
         self.has_waited = False
         """True if the request waited on purpose, for example for a lock. Its duration is not counted as latency."""
         self.body_bytes = 0
-        """The bytes of this request that are counted in BodyReader.bytes_in_flight."""
+        """The size of this request's body, as counted against the node's memory limit for request bodies."""
         self.body: bytes | None = None
-        """The request body, if it arrived before the handler asked for it or is being kept for a replay."""
+        """The request body, if it arrived before the handler asked for it, or if it is kept to look up the request's
+        idempotency key later.
+        """
         self.is_replay_only = False
-        """True if the request may only return a recorded response, and must not write anything."""
+        """True if the request may only return the response stored for its idempotency key, and must not write anything.
+        """
         self.has_idempotency_record = False
         """True once a record of an earlier request with the same idempotency key has been found."""
         self.is_fingerprint_compared = False
-        """True once the request has been compared with the fingerprint in its idempotency record."""
+        """True once the request has been checked to be the same as the earlier request with its idempotency key."""
         self.is_call = False
-        """True for one call of a `POST /v1/calls` request, which has no connection of its own."""
+        """True for a sub-request of `POST /v1/calls`, which has no connection of its own."""
         self.session: sessions.SessionVersions | None = None
         sent_id = request.headers.get(REQUEST_ID)
         self.request_id = (
@@ -167,12 +179,18 @@ class RequestContext:
 
     @property
     def value_bytes_max(self) -> int:
-        """The size limit of a value in the request. A replay accepts any size that some node could have accepted."""
+        """The size limit of a value in the request.
+
+        While a retry only looks up its stored response, the limit is the highest that any node can have.
+        """
         return VALUE_BYTES_CEILING if self.is_replay_only else self.service.value_bytes_max
 
     @property
     def aiohttp_request(self) -> web.BaseRequest:
-        """The request as aiohttp's request object. Do not use this property for a request on the fast path."""
+        """The request as aiohttp's request object.
+
+        Do not use this property for a request that bypassed aiohttp's parser.
+        """
         return cast(web.BaseRequest, self.request)
 
     @property
@@ -182,17 +200,17 @@ class RequestContext:
 
     @property
     def admission_wait_s(self) -> float:
-        """The seconds that an ended request spent waiting for its body to arrive and its token to be verified."""
+        """The seconds that a finished request waited for its body to arrive and its access token to be verified."""
         if self.admission is None:
             return 0.0
         return (self.ended_s if self._received_s is None else self._received_s) - self.started_s
 
     def dispatch_call(self, request: FastRequest, body: bytes, on_response: OnResponse) -> None:
-        """Run one of the calls in this `POST /v1/calls` request, as a separate request from the same client."""
+        """Run one sub-request of this `POST /v1/calls` request, as a separate request from the same client."""
         self._dispatcher.dispatch_call(request, body, self.client, on_response)
 
     def reauthenticate(self) -> None:
-        """Check the request's token again, because it may have been revoked during a wait. Raises Problem."""
+        """Check the request's access token again, because it may have been revoked during a wait. Raises Problem."""
         if (access := self.service.access) is not None:
             access.authenticate(self)
 
@@ -211,7 +229,10 @@ class RequestContext:
         self.body_bytes = len(body)
         if IDEMPOTENCY_KEY in self.request.headers:
             if self.is_replay_only and len(body) != self.aiohttp_request.content.total_bytes:
-                raise Problem("bad-request", "Incomplete body: a part was discarded when the request was rejected.")
+                raise Problem(
+                    "bad-request",
+                    "Incomplete request body: the node discarded part of it when it rejected the request.",
+                )
             self.body = body
         if self._received_s is None:
             self.reauthenticate()
@@ -230,13 +251,13 @@ class RequestContext:
             self.body_bytes = 0
 
     def mark_received(self) -> None:
-        """Start counting the fully received request in admission control. A slow upload does not count as load."""
+        """Start counting the request as load, now that its body has arrived. A slow upload does not count as load."""
         if self.admission is not None:
             self._received_s = self._dispatcher.clock()
             self.admission.begin()
 
     def hold_reservation(self, reservation: Reservation | None) -> None:
-        """Keep a reservation in the value budget until the request ends, and release the request's previous one."""
+        """Keep memory reserved for the request's values until it ends, and release its previous reservation."""
         if self._reservation is not None:
             self._reservation.release()
         self._reservation = reservation
@@ -285,7 +306,10 @@ class RequestContext:
         return self.client.transport is None or self.client.transport.is_closing()
 
     def _abandon(self) -> None:
-        """End a request whose client has disconnected. The callback still gets a dummy response so it can clean up."""
+        """End a request whose client has disconnected.
+
+        The response callback gets a dummy response so it can clean up.
+        """
         if (on_response := self._on_response) is not None:
             self.end(None)
             on_response(Response(HTTPStatus.BAD_REQUEST, "", b""))
@@ -336,17 +360,19 @@ class RequestContext:
 
     @property
     def may_be_unannounced_retry(self) -> bool:
-        """True for a write with a request id whose sender has not promised to keep track of earlier attempts.
+        """True if this write may be a retry, so that an error response must not claim that the write was "not applied".
 
-        A client library makes that promise with `idempotency=logged`. Any other caller got the id from a write with an
-        unknown outcome, so an error that does not come from the key's request log must not say "not applied".
+        This concerns a write whose Idempotency-Key is a request id generated by the Python client. With
+        `idempotency=logged`, the client library keeps track of earlier attempts itself. Without that parameter, the
+        caller has taken the id from a write with an unknown outcome. Only the result stored with the written key can
+        then tell whether the write was applied.
         """
         if not self._idempotency_key_is_request_id or self.request.method in ("GET", "HEAD", "OPTIONS"):
             return False
         return f"idempotency={request_ids.LOGGED}" not in self.request.raw_path.partition("?")[2].split("&")
 
     def may_replay(self, error: Exception) -> TypeGuard[KvstoreError]:
-        """Return whether to look for a recorded response to this request before sending the error to the client."""
+        """Return whether to look for a response stored under the request's idempotency key before sending an error."""
         if self.is_replay_only or self.route is None or self.route.replay is None:
             return False
         if self._idempotency_key_is_request_id:

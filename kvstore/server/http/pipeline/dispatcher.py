@@ -1,8 +1,8 @@
 """The Dispatcher, which takes each HTTP request through the common checks to its handler.
 
-Requests arrive in two ways. The fast path calls `Dispatcher.dispatch_fast`, and aiohttp calls `Dispatcher.handle`. Both
-run the same checks in `Dispatcher.admit`, and both end in `Dispatcher.finish`, which adds the common response headers
-and updates the metrics and the audit log.
+Requests arrive in two ways. Those that bypass aiohttp's parser enter at `Dispatcher.dispatch_fast`, and all others at
+`Dispatcher.handle`. Both run the same checks in `Dispatcher.admit`, and both end in `Dispatcher.finish`, which adds the
+common response headers and updates the metrics and the audit log.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class Dispatcher:
         self._access = service.access
         self._audit = service.audit
         self.anonymous_caller = AUTH_DISABLED if service.access is None else UNAUTHENTICATED
-        """The caller of a request until its token is checked. It has all permissions if authentication is off."""
+        """The identity of a request until its access token is checked. It has all permissions if authentication is off.
+        """
         self.clock: Callable[[], float] = monotonic
         """The clock for request durations. uvloop's clock counts whole milliseconds, and most reads take less."""
         self._id_prefix = secrets.token_hex(4)
@@ -140,7 +141,10 @@ class Dispatcher:
     # -- Requests that aiohttp did not parse -------------------------------------------------------------------------
 
     def dispatch_fast(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
-        """Handle a complete fast path request. `on_response` is called once, possibly before this method returns."""
+        """Handle a request that bypassed aiohttp's parser.
+
+        `on_response` is called once, possibly before this returns.
+        """
         cached = request.parse_cache.get(request.method)
         if (
             cached is not None
@@ -151,7 +155,10 @@ class Dispatcher:
         self._start(RequestContext(self, request, request.parse_cache, client, on_response), body)
 
     def dispatch_call(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
-        """Handle one call of a `POST /v1/calls` request. The response is never a PrebuiltResponse."""
+        """Handle one sub-request of `POST /v1/calls`.
+
+        Its response is never served from the cache of serialized 503s.
+        """
         context = RequestContext(self, request, request.parse_cache, client, on_response)
         context.is_call = True
         self._start(context, body)

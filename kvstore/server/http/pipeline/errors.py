@@ -15,7 +15,9 @@ from kvstore.server.http.responses.response import Response
 from kvstore.server.logs import escape_key
 
 PATHS_WITH_RECEIPT = (LISTING, BATCH)
-"""The path prefixes whose responses always have a KV-Receipt header, even if the response is an error."""
+"""The path prefixes whose responses, including errors, always report the consistency level and replicas in a KV-Receipt
+header.
+"""
 LOGGED_PATH_BYTES_MAX = 200
 """A request path is cut to this length in the log, so that a long key cannot flood the log."""
 
@@ -25,7 +27,7 @@ log = structlog.get_logger()
 def render_problem(
     problem: Problem, view: ClusterView, method: str, path: str, request_id: str, level: str = ""
 ) -> Response:
-    """Return the error response for a problem, adding a KV-Receipt header if the path needs one."""
+    """Convert an error to an HTTP response, and add a KV-Receipt header if the request's path always gets one."""
     problem = adjust_for_membership_change(problem, view)
     if not problem.receipt_header and path.startswith(PATHS_WITH_RECEIPT):
         problem.receipt_header = rejection_receipt(view, level)
@@ -33,7 +35,7 @@ def render_problem(
 
 
 def unexpected_error_problem(error: Exception, request: AnyRequest, request_id: str) -> Problem:
-    """Return the problem for an exception that is not a KvstoreError.
+    """Return the HTTP error for an unexpected exception, which is any exception that is not a KvstoreError.
 
     An unreadable body is the client's mistake. Any other exception is a bug, so it is logged and gives a 500 response.
     Call this function from the `except` block, so that the log gets the traceback.
@@ -48,7 +50,7 @@ def unexpected_error_problem(error: Exception, request: AnyRequest, request_id: 
 
 
 def loggable_path(request: AnyRequest) -> str:
-    """Return the request's path in a form that is safe to log: escaped, and without the query or any token."""
+    """Return the request's path in a form that is safe to log: escaped, and without the query or any access token."""
     path = redact_secrets(request.raw_path.partition("?")[0])
     path = TOKENS if path.startswith(TOKENS) else path  # A request to revoke a token may have the secret in its path.
     return escape_key(path.encode("utf-8", "surrogateescape")[:LOGGED_PATH_BYTES_MAX])

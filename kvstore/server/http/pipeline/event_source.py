@@ -28,10 +28,11 @@ def is_event_source(request: BaseRequest) -> bool:
 
 
 def retry_later(request: BaseRequest, rejection: Response) -> Response:
-    """Turn a 503 into a stream that only says when to reconnect, with the problem document as a comment.
+    """Convert a 503 for a browser's watch into an event stream that only tells the browser when to reconnect.
 
-    The browser fires `open` for this stream, so a page may list its prefix and miss the changes until it reconnects.
-    A request without an id is therefore given one that is unknown, and the next stream begins with a reset.
+    The error is included as a comment. The browser treats the stream as open, so the page may list the keys and then
+    miss changes until it reconnects. A watch without an event id is therefore given an invalid one. When the browser
+    reconnects with that id, it gets a `reset` event, which tells the page to list the keys again.
     """
     has_id = request.headers.get("Last-Event-ID") or request.query.get("after")
     body = b": unavailable: %b\nretry: %d\n%b\n" % (rejection.body, RETRY_MS, b"" if has_id else b"id: 0\n")

@@ -23,21 +23,25 @@ OVERLOADED = 503
 CACHED_REJECTION_S = 0.2
 """How long a serialized 503 response is reused. The time is short because the response includes the Date header."""
 DELAY_SHARE_MAX = 0.5
-"""A rejection is delayed by at most this share of the request's `timeout`, so that it arrives before the deadline."""
+"""A 503 response is delayed by at most this fraction of the request's `timeout`, so that it arrives before the
+deadline.
+"""
 
 
 class CachedRejection(NamedTuple):
-    """A serialized 503 response that can be sent again to fast path requests with the same method and headers."""
+    """A serialized 503 response that an overloaded node can send again to requests with the same method and headers."""
 
     admission: AdmissionController
-    """The controller whose limit caused the rejection."""
+    """The admission controller whose concurrency limit caused the rejection."""
     parts: list[bytes]
-    """The bytes of the response, split at the request id. Generated ids have equal length, so Content-Length holds."""
+    """The bytes of the response, split where the request id must be inserted. All generated ids have the same length,
+    so Content-Length stays correct.
+    """
     until_s: float
 
 
 class RejectionSender:
-    """Responds to requests that fail, and gives special treatment to overload and to invalid tokens."""
+    """Sends error responses. It may delay a 401 to slow down token guessing, or a 503 to slow down retries."""
 
     def __init__(self, dispatcher: RequestOwner, log_requests: bool) -> None:
         service = dispatcher.service
@@ -68,7 +72,7 @@ class RejectionSender:
         return True
 
     def _reject_invalid_token(self, context: RequestContext, error: InvalidToken) -> None:
-        """Send a 401 response, delayed if the client's address has recently sent several invalid tokens."""
+        """Send a 401 response, delayed if the client's address has recently sent several invalid access tokens."""
         address = context.client.address
         delay_s = self._failed_attempts.record_failure(address, self._dispatcher.clock())
         if delay_s:
@@ -78,7 +82,7 @@ class RejectionSender:
             context.send(context.error_response(error.too_many_attempts() if delay_s is None else error))
 
     def _reject_overloaded(self, context: RequestContext, rejection: OverloadRejection) -> None:
-        """Send a 503 response, after the delay that RejectionDelay asks for."""
+        """Send a 503 response for overload, delayed if the node is slowing down clients that retry too fast."""
         request = context.request
         path, _, query = request.raw_path.partition("?")
         receipt = rejection_receipt(self._view, "") if path.startswith(PATHS_WITH_RECEIPT) else ""

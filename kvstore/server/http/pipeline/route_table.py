@@ -14,7 +14,7 @@ RoutesByMethod = Mapping[str, Route]
 
 @dataclass(frozen=True, slots=True)
 class RouteTable:
-    """All routes of the HTTP API. A short prefix scan replaces a general router, as most requests are for a key."""
+    """All routes of the HTTP API. Paths are matched against a short list of prefixes, which is faster than a router."""
 
     by_prefix: Mapping[str, RoutesByMethod]
     """The routes whose path ends in a key or name, by path prefix. /v1/kv/ comes first because it is the busiest."""
@@ -22,7 +22,10 @@ class RouteTable:
     """The routes that have a fixed path."""
 
     def find(self, path: str) -> tuple[RoutesByMethod, str]:
-        """Return the routes of a path, and the still percent-encoded key or name in it. Both are empty if unknown."""
+        """Return the routes for a path, and the percent-encoded key or name in it.
+
+        Both are empty for an unknown path.
+        """
         for prefix, by_method in self.by_prefix.items():
             if path.startswith(prefix):
                 return by_method, path[len(prefix) :]
@@ -30,7 +33,7 @@ class RouteTable:
 
 
 def no_route_problem(method: str, allowed_methods: Collection[str]) -> Problem:
-    """Return a 405 problem that lists the allowed methods of the path, or a 404 problem if the path has none."""
+    """Return a 405 error that lists the allowed methods of the path, or a 404 error if the path is unknown."""
     if not allowed_methods:
         # Clients compare this text to tell an unknown path from a missing key, so nothing may be added to it.
         return Problem("not-found", UNKNOWN_PATH_DETAIL)

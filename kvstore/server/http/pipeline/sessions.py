@@ -16,8 +16,8 @@ from kvstore.server.http.pipeline.context import RequestContext
 def attach(context: RequestContext, key: bytes | None = None) -> None:
     """Parse the request's KV-Session header, if it has one, into `context.session`. Raises BadRequest.
 
-    If `key` is given, the request is made to require at least the version of the key that the session has seen. If the
-    session cannot track the key, the request is raised to the strong consistency level instead.
+    The header lists the key versions that the client has already seen. If `key` is given, the request then requires at
+    least that version of the key. If the header cannot track the key, the request uses strong consistency instead.
     """
     text = context.request.headers.get(HEADER)
     params = context.params
@@ -36,8 +36,8 @@ def attach(context: RequestContext, key: bytes | None = None) -> None:
 
 
 def reject(context: RequestContext) -> None:
-    """Raise BadRequest if a listing or batch has a KV-Session header. Ignoring it would break its guarantees."""
+    """Reject a listing or batch that has a KV-Session header, because they cannot guarantee read-your-writes."""
     if HEADER in context.request.headers:
         raise invalid_parameter(
-            HEADER, "sessions work only for single keys and transactions; remove the header and use the strong level"
+            HEADER, "sessions work only for single keys and transactions; remove the header and use consistency=strong"
         )

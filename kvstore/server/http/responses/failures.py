@@ -1,4 +1,4 @@
-"""Maps the outcome of a failed cluster operation to a problem, which says whether the data may have changed."""
+"""Converts the result of a failed cluster operation to an HTTP error that says whether the data may have changed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def failure_problem(
     condition: requests.Condition = requests.ALWAYS,
     unknown_advice: str = READ_BEFORE_RETRY,
 ) -> Problem:
-    """Return the problem that explains why an operation failed, or why its outcome is unknown.
+    """Return the HTTP error that explains why an operation failed, or why its outcome is unknown.
 
     Args:
         outcome: The result of the operation. If it is an exception, that exception is raised.
@@ -77,7 +77,7 @@ def failure_problem(
 
 
 def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Exception) -> Problem:
-    """Return the problem for a failed read, write or listing of keys, including its KV-Receipt header."""
+    """Return the HTTP error for a failed read, write or listing of keys, including its KV-Receipt header."""
     if isinstance(request, requests.WriteRequest):
         problem = failure_problem(outcome, "written", request.condition)
     else:
@@ -90,10 +90,10 @@ def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Excep
 def version_lost_problem(
     view: ClusterView, request: requests.ReadRequest, outcome: requests.VersionMissing, *, has_session: bool
 ) -> Problem:
-    """Return the problem for a read that requires a version which the cluster does not have.
+    """Return the HTTP error for a read that requires a version of a key that the cluster does not have.
 
-    A read with `at-least` is documented to get 503 if no replica has the version. It keeps that status unless a restore
-    explains the loss, and the `lost_version` field tells newer clients not to retry.
+    A read with `at-least` gets the documented status 503, unless the version was lost by restoring a backup. The
+    `lost_version` field tells newer clients not to retry.
     """
     error = version_lost_error(request.at_least)
     code = error.code if has_session or outcome.is_before_restore else "quorum-unavailable"

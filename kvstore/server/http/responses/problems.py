@@ -26,7 +26,7 @@ CODES: dict[str, tuple[int, str]] = {
 _PROBLEM_HEADERS = f"Content-Type: application/problem+json\r\n{NOSNIFF}"
 
 ProblemField = str | int | float | list[str] | None
-"""The types that a field of a problem document can have."""
+"""The types that a field of a JSON error response (RFC 9457) can have."""
 
 
 class Problem(KvstoreError):
@@ -68,7 +68,7 @@ class Problem(KvstoreError):
 
 
 def adjust_for_membership_change(problem: Problem, view: ClusterView) -> Problem:
-    """Reword a quorum error whose replica count would mislead, because the cluster's membership is changing."""
+    """Reword a "quorum unavailable" error during a membership change, when its count of replicas would mislead."""
     topology = view.topology
     is_member = topology.epoch and view.node_name in topology.by_name
     if problem.code in ("quorum-too-small", "quorum-too-large") and not is_member:
@@ -83,12 +83,12 @@ def adjust_for_membership_change(problem: Problem, view: ClusterView) -> Problem
 
 
 def outcome_if_not_started(method: str) -> Outcome:
-    """Return the `outcome` field for a request that was rejected before any work started."""
+    """Return the `outcome` field of the error response to a request that was rejected before any work started."""
     return "none" if method in ("GET", "HEAD", "OPTIONS") else "not-applied"
 
 
 def problem_document(problem: Problem, default_outcome: Outcome, request_id: str) -> dict[str, ProblemField]:
-    """Return the fields of the RFC 9457 document. `default_outcome` applies if the problem states no outcome."""
+    """Return the JSON fields of an error response (RFC 9457). `default_outcome` is used if the error has no outcome."""
     status, title = CODES[problem.code]
     return {
         "type": f"urn:kvstore:{problem.code}",
@@ -103,7 +103,7 @@ def problem_document(problem: Problem, default_outcome: Outcome, request_id: str
 
 
 def problem_response(problem: Problem, method: str, request_id: str) -> Response:
-    """Return an HTTP response whose body is the problem document."""
+    """Return an HTTP response whose body describes the error as JSON (RFC 9457)."""
     body = msgspec.json.encode(problem_document(problem, outcome_if_not_started(method), request_id))
     receipt = f"KV-Receipt: {problem.receipt_header}\r\n" if problem.receipt_header else ""
     headers = f"{_PROBLEM_HEADERS}Cache-Control: no-store\r\n{receipt}{problem.headers}"
@@ -113,13 +113,13 @@ def problem_response(problem: Problem, method: str, request_id: str) -> Response
 
 
 def overloaded(detail: str, retry_after_s: float = 1.0) -> Problem:
-    """Return a 503 `overloaded` problem with a Retry-After header."""
+    """Return a 503 `overloaded` error with a Retry-After header."""
     header = f"Retry-After: {max(1, math.ceil(retry_after_s))}\r\n"
     return Problem("overloaded", detail, headers=header, retry_after_s=retry_after_s)
 
 
 def idempotency_key_reused() -> Problem:
-    """Return the problem for an idempotency key that an earlier, different request has used."""
+    """Return the HTTP error for an idempotency key that an earlier, different request has used."""
     detail = (
         "Idempotency key reused: it was already used for a different request. Nothing was done. "
         "Use a new idempotency key for each distinct request."
@@ -128,9 +128,9 @@ def idempotency_key_reused() -> Problem:
 
 
 def warn_of_earlier_attempt(error: KvstoreError, *, is_unknown: bool = True) -> Problem:
-    """Add a warning to an error that an earlier attempt of the same request may have been applied.
+    """Add a warning to an error message: an earlier attempt of the same request may have been applied.
 
-    If `is_unknown` is true, also set the outcome of the problem to `unknown`.
+    If `is_unknown` is true, also set the error's `outcome` field to `unknown`.
     """
     problem = Problem.from_error(error)
     problem.detail += " An earlier request with this Idempotency-Key may have been applied."

@@ -14,11 +14,13 @@ from collections.abc import Sequence
 from kvstore.server.http.backend import ClusterView
 
 HINTED = ", hinted=1"
-"""The receipt field for a write that this node stored as a hint, for an unreachable replica or to re-propose later."""
+"""The KV-Receipt header field that says this node has stored the write on disk to deliver it later, for example to a
+replica that is unreachable.
+"""
 
 
 def format_receipt(view: ClusterView, level: str, needed: int, acks: int, replicas: Sequence[str]) -> str:
-    """Return the receipt for a request that needed `needed` acknowledgements and got `acks`, from `replicas`."""
+    """Return the KV-Receipt header for a request that got `acks` of `needed` acknowledgements from `replicas`."""
     topology = view.topology
     return (
         f'consistency={level}, n={topology.n}, needed={needed}, acks={acks}, replicas="{" ".join(replicas)}", '
@@ -27,13 +29,13 @@ def format_receipt(view: ClusterView, level: str, needed: int, acks: int, replic
 
 
 def rejection_receipt(view: ClusterView, level: str) -> str:
-    """Return the receipt for a request that reached no replica. `level` is empty if it is unknown or invalid."""
+    """Return the KV-Receipt header of a request that reached no replica. `level` is empty if unknown or invalid."""
     consistency = f"consistency={level}, " if level else ""
     return f'{consistency}n={view.topology.n}, acks=0, replicas="", {_coordinator_fields(view)}'
 
 
 def batch_receipt(view: ClusterView, level: str) -> str:
-    """Return the receipt for a batch. It omits acknowledgements, because each operation's result has its own."""
+    """Return the KV-Receipt header of a batch. It omits acknowledgements, because each operation reports its own."""
     return f"consistency={level}, n={view.topology.n}, {_coordinator_fields(view)}"
 
 
@@ -42,6 +44,6 @@ def _coordinator_fields(view: ClusterView) -> str:
 
 
 def age_field(written_ms: int, now_ms: int) -> str:
-    """Return the `age` field of a weak read's receipt: the seconds since the returned version was written."""
+    """Return the `age` field of a weak read's KV-Receipt header: the seconds since the returned value was written."""
     age_ms = max(0, now_ms - written_ms)  # The writing node's clock may be slightly ahead of this node's.
     return f", age={age_ms // 1000}.{age_ms % 1000:03}"

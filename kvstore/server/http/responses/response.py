@@ -39,7 +39,7 @@ class ResponseConnection(Protocol):
     """The methods that a Response calls on its connection. ServerConnection implements them."""
 
     async def wait_for_fast_path(self) -> None:
-        """Wait until the response to an earlier fast path request is sent. Raises ConnectionResetError."""
+        """Wait until an earlier request that bypassed aiohttp has been answered. Raises ConnectionResetError."""
 
     def aiohttp_request_finished(self, keep_alive: bool) -> None:
         """Record that the response to aiohttp's current request has been written."""
@@ -99,7 +99,7 @@ class Response:
 
 
 class PrebuiltResponse(Response):
-    """A fast path response that is already serialized, and that keeps its connection open."""
+    """An HTTP response that is already serialized to bytes, and that keeps its connection open."""
 
     __slots__ = ("_serialized",)
 

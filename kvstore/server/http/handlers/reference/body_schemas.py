@@ -47,7 +47,7 @@ BODY_TYPES: dict[str, Any] = {
     "SnapshotEntry": SnapshotEntry,
     "NewToken": NewTokenBody,
 }
-"""The type of each request body and of each struct nested in one, by the name of its schema.
+"""Maps each OpenAPI schema name to the Python type of a request body, or of a struct nested in a body.
 
 Generated API clients use these names, so a name must stay the same when its Python class is renamed.
 """
@@ -69,7 +69,10 @@ def request_body_schemas() -> dict[str, Any]:
 
 
 def _to_openapi(schema: Any, refs: dict[str, str]) -> Any:
-    """Return a copy of a generated schema with its overrides applied, and schema names in place of class names."""
+    """Return a copy of a generated JSON Schema for OpenAPI: apply its `override` keywords, and rename its references.
+
+    The references use the public schema names instead of Python class names.
+    """
     if isinstance(schema, list):
         return [_to_openapi(item, refs) for item in schema]
     if not isinstance(schema, dict):

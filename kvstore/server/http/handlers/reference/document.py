@@ -1,9 +1,11 @@
 """Builds the OpenAPI 3.1 document that a node serves at /openapi.json.
 
 The document combines the template openapi.json, the generated request body schemas, the routes that the node serves,
-and the limits of the node and its cluster. In the template and in the generated schemas, an object with `"use": NAME`
-is replaced by the part of that name. The other fields of that object override the fields of the part. A part is defined
-under `parts` in the template, or by _computed_parts().
+and the limits of the node and its cluster.
+
+Reusable fragments are defined under `parts` in the template, or by _computed_parts(). An object with `"use": NAME`, in
+the template or in a generated schema, is replaced by the fragment of that name. The object's other fields override
+those of the fragment.
 """
 
 from __future__ import annotations
@@ -37,13 +39,16 @@ def build_document(served: MethodsByPath, value_bytes_max: int, n: int, partitio
 
 
 def documented_routes() -> MethodsByPath:
-    """Return all routes in the template, for building the document without a running node."""
+    """Return all routes in the OpenAPI template, so that the API reference can be built without a running node."""
     paths = msgspec.json.decode(OPENAPI_JSON)["paths"]
     return {path: [name.upper() for name in item if name != "parameters"] for path, item in paths.items()}
 
 
 def _path_item(template: JsonObject, methods: Collection[str]) -> JsonObject:
-    """Describe the served methods of one path. HEAD copies GET, and every method gets the default error response."""
+    """Return the OpenAPI entry for one path.
+
+    HEAD is a copy of GET, and every method gets the default error response.
+    """
     operations = {name: operation for name, operation in template.items() if name.upper() in methods}
     for operation in operations.values():
         operation["responses"]["default"] = {"use": "problem"}
@@ -53,7 +58,7 @@ def _path_item(template: JsonObject, methods: Collection[str]) -> JsonObject:
 
 
 def _computed_parts(value_bytes_max: int, n: int, partitions: int) -> JsonObject:
-    """Return the parts of the document that depend on the cluster's settings or on the list of error codes."""
+    """Return the fragments of the OpenAPI document that depend on the cluster's settings or on the error codes."""
     # The schema must hold at every consistency level, so it leaves out counts that only weak and eventual accept.
     majority = quorum_size(Level.STRONG, n, None)
     words = ["quorum", "all"] if majority > 1 else ["one", "quorum", "all"]
@@ -72,7 +77,7 @@ def _computed_parts(value_bytes_max: int, n: int, partitions: int) -> JsonObject
 
 
 def _expand(value: Any, parts: JsonObject) -> Any:
-    """Return a copy of a JSON value in which every `"use": NAME` is replaced by the fields of that part."""
+    """Return a copy of a JSON value in which every `"use": NAME` is replaced by the OpenAPI fragment of that name."""
     if isinstance(value, list):
         return [_expand(item, parts) for item in value]
     if not isinstance(value, dict):

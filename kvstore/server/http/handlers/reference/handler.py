@@ -28,7 +28,7 @@ class ReferenceHandlers:
         self._served_routes = served_routes
         self._document: JsonObject = {}
         self._built_for = (0, 0)
-        """The number of replicas and of partitions for which the cached document was built."""
+        """The number of replicas and of partitions for which the cached OpenAPI document was built."""
 
     async def openapi(self, context: RequestContext) -> Response:
         """Handle GET /openapi.json: respond with the OpenAPI document."""

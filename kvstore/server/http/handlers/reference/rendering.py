@@ -20,7 +20,7 @@ CONTENT_SECURITY_POLICY = (
     f"default-src 'none'; style-src 'sha256-{b64encode(sha256(_STYLE.encode()).digest()).decode()}'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-"""The policy for the HTML page, which allows the page's own style sheet and nothing else."""
+"""The Content-Security-Policy of the node's home page, which allows the page's own style sheet and nothing else."""
 
 
 def markdown_page(document: JsonObject) -> str:
