@@ -45,7 +45,7 @@ from kvstore.tools.local.node_process import NodeProcess
 CLUSTER_FILE = "cluster.json"
 """The file that lists the addresses and process ids of the nodes. It exists only while the nodes run."""
 READINESS_INTERVAL_S = 1.0
-"""How often, during startup, the nodes that are not ready are asked for the reason."""
+"""How often, during startup, each node that is not ready yet is asked why."""
 
 _DEV_ONLY_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--new-cluster")
 """The options of `dev` whose environment variables must not be passed on to the nodes."""
@@ -230,10 +230,11 @@ async def _wait_until_ready(cluster: LocalCluster) -> list[str]:
 
 
 def _may_stay_unready(overview: ClusterOverview | None, is_late: bool) -> bool:
-    """Return whether startup should finish without waiting any longer for a node that is not ready.
+    """Return whether `kvstore dev` should finish starting although a node is not ready.
 
-    After a membership change, a node may have left the cluster, or may be waiting for members that `dev` does not
-    start. After an interrupted restore no node is ready, and the nodes must keep running so that it can be finished.
+    There are two such cases. After a membership change, a node may have left the cluster, or may be waiting for members
+    that `dev` does not start. After an interrupted restore, no node is ready, but the nodes must keep running so that
+    the restore can be finished.
     """
     if overview is None:
         return False

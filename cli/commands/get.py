@@ -90,9 +90,10 @@ def _unquote_version(version: str | None) -> str | None:
 
 
 def _read_from_cluster(options: CliOptions, get: Get, call_options: CallOptions) -> tuple[Value | None, dict[str, str]]:
-    """Read a key from a cluster, and return its value and the output fields that only nodes provide.
+    """Read a key from a cluster, and return its value and the extra output fields that only kvstore nodes provide.
 
-    The value is None if it is not newer than `--newer-than`. Raises CommandFailed if the key does not exist.
+    The value is None if it is not newer than the version in `--newer-than`. Raises CommandFailed if the key does not
+    exist.
     """
     from kvstore.backends.cluster.encoding import requests, responses  # noqa: PLC0415 - the HTTP client is slow to import
 

@@ -23,7 +23,7 @@ from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 AUTH_DELAY_S = 1.0
-"""Extra time for a request with a token, because a node delays its response to an invalid token."""
+"""Extra time for a request with an access token, because a node delays its response if the token is invalid."""
 _AUTH_FAILURE_STATUSES = frozenset({401, 403, 429})
 
 

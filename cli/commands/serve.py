@@ -17,8 +17,8 @@ from kvstore.server.config.settings import SETTINGS, Setting
 def _option_for(setting: Setting) -> click.Option:
     """Return the click option for a node setting.
 
-    The option does not read its environment variable. `load_config` does that, because it also has to rank the TOML
-    file.
+    The option does not read its environment variable. `load_config` does that, because it decides the precedence of the
+    command line, the environment and the TOML file.
     """
     default = f" [default: {setting.default}]" if setting.default else ""
     text = f"{setting.help}{default} [env: {setting.variable}]"

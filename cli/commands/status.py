@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _COLUMNS = ("name", "state", "zone", "http", "epoch", "in_sync", "hints", "compared")
 _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "moving")
-"""The fields of the newest cluster overview that the JSON output includes unchanged."""
+"""The fields of a node's `GET /v1/cluster` response that `kvstore status` copies unchanged into its JSON output."""
 
 
 @click.command("status")
@@ -79,7 +79,11 @@ async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, ChangeProgress |
 
 
 def _recency(status: NodeStatus) -> tuple[int, bool, bool]:
-    """Return a sort key that prefers the latest epoch, then a member, then a newer release, which reports more."""
+    """Return a sort key that ranks nodes by how useful their view of the cluster is.
+
+    The newest membership version ranks highest. Ties go to members, and then to newer kvstore releases, which report
+    more.
+    """
     overview = status.overview
     return overview.epoch, overview.is_member, overview.supports_membership_changes
 
@@ -124,7 +128,7 @@ def mixed_version_warnings(members: Sequence[MemberOverview]) -> list[str]:
 
 
 def _mixed_auth_warnings(discovered: DiscoveredNodes) -> Iterator[str]:
-    """Yield a warning if some nodes require a token and others do not."""
+    """Yield a warning if some nodes require an access token and others do not."""
     open_nodes = {status.overview.node for status in discovered.statuses if not status.overview.authentication}
     some_require_token = any(status.overview.authentication for status in discovered.statuses)
     some_denied_access = any(failure.is_permission_denied for failure in discovered.failures)
@@ -152,7 +156,10 @@ def _row(member: Mapping[str, Any], status: NodeStatus | None) -> dict[str, Any]
 
 
 def _convergence_fields(overview: ClusterOverview) -> dict[str, Any]:
-    """Return the table columns that summarise a member's convergence, and the complete object for JSON output."""
+    """Return the output fields that show how far a member's data is in sync with the other replicas.
+
+    These are summary columns for the table, and the complete object for JSON output.
+    """
     convergence = overview.convergence
     if convergence is None:  # The node runs an older release.
         return {}

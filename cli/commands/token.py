@@ -40,11 +40,15 @@ if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
 
 TIMEOUT_S = 10.0
-"""The timeout of token requests. It is longer than the node's own timeout, so that the node's more precise error
-arrives.
+"""The timeout of requests that manage access tokens.
+
+It is longer than the node's own timeout, so that the node's more precise error arrives.
 """
 NAME_CHARACTERS_MAX = 63
-"""The length limit of a token's name. A token itself is longer, which helps to recognise one given by mistake."""
+"""The length limit of an access token's name.
+
+The secret token itself is longer, which helps to recognise a secret that was given as a name by mistake.
+"""
 
 Token = Mapping[str, Any]
 
@@ -59,8 +63,9 @@ def _parse_lifetime(text: str) -> float | None:
 
 
 def _parse_name(text: str) -> str:
-    """Validate a token name. A token given by mistake is rejected, because the name goes into a URL that proxies may
-    log.
+    """Validate the name of an access token, and reject a secret token that was given instead of its name.
+
+    The name goes into a URL, which proxies may log.
     """
     if "kvs_" in text and len(text) > NAME_CHARACTERS_MAX:
         raise ValueError("this is a token, not its name; to find the name, run `kvstore token whoami` with this token")
@@ -140,7 +145,7 @@ def _create_token(options: CliOptions, request_body: Token) -> dict[str, Any]:
 
 @contextmanager
 def _new_file(path: Path) -> Iterator[TextIO]:
-    """Create a file that only the user can read, and remove the file again if the `with` block fails.
+    """Create a private file for a new access token, and remove the file again if the `with` block fails.
 
     The file is created before the token, because the token would be lost if creating the file failed afterwards.
     """
@@ -198,7 +203,10 @@ def whoami_command(options: CliOptions) -> None:
 
 
 def _send_change(options: CliOptions, description: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
-    """Send a request that creates or revokes a token, and return the JSON response. `description` names the change."""
+    """Send a request that creates or revokes an access token, and return the JSON response.
+
+    `description` names the action for the message that is printed if the command is interrupted.
+    """
     from kvstore.backends.cluster.encoding.responses import decode_response  # noqa: PLC0415 - `--help` must not load the client
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
 
@@ -213,7 +221,7 @@ def _send_change(options: CliOptions, description: str, method: str, path: str, 
 
 
 def _format_token(token: Token, options: CliOptions) -> Token:
-    """Return a token's fields for printing: unchanged for JSON, and shortened for a table."""
+    """Return an access token's fields for printing: unchanged for JSON, and shortened for a table."""
     if wants_json(options.output):
         return token
     expires_at = re.sub(r"\.\d+", "", token["expires_at"] or "never")

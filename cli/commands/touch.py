@@ -30,7 +30,7 @@ def touch_command(options: CliOptions, /, *, key: str, ttl: str, **fields: Any) 
     try:
         ttl_s = parse_ttl(ttl)
     except ValueError as error:
-        raise click.BadParameter(f"{error}, or `never` to remove the expiry", param_hint="--ttl") from None
+        raise click.BadParameter(f"{error}. To remove the key's expiry, use `never`.", param_hint="--ttl") from None
     try:
         run_atomic_update(options, Touch, key=key, ttl=ttl_s, **fields)
     except NotFound as error:

@@ -106,7 +106,10 @@ def _show_trace(key: str, trace_json: object, output: str | None) -> None:
 
 
 def _waterfall(root: TraceSpan) -> Iterator[str]:
-    """Yield one chart line for each span, and a legend if the response did not wait for some of the spans."""
+    """Yield one line of the waterfall chart for each span of a request's trace.
+
+    A legend follows if some spans were still running when the response was sent.
+    """
     solid, faint = "█░" if sys.stdout.encoding.lower().startswith("utf") else "#."
     rows = [(f"{'  ' * depth}{span.node} {span.what}", span) for depth, span in walk(root)]
     background = {id(inner) for _, span in rows if not span.awaited for _, inner in walk(span)}

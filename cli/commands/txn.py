@@ -29,7 +29,10 @@ _OPERATION_TYPES = {kind.__name__.lower(): kind for kind in get_args(TxnStep)}
 
 
 class _TxnDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """A transaction whose elements are not validated yet, so that an error can name the element that is wrong."""
+    """A transaction's JSON before its comparisons and operations are validated.
+
+    They are validated one by one, so that an error can name the one that is wrong.
+    """
 
     compare: tuple[dict[str, Any], ...] = ()
     operations: tuple[dict[str, Any], ...] = ()
@@ -90,7 +93,7 @@ def _read_document(source: str) -> _TxnDocument:
 def _reject_duplicates(members: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build a JSON object from its members, and raise ValueError if a member's name is repeated."""
     if duplicates := [name for name, count in Counter(name for name, _ in members).items() if count > 1]:
-        raise ValueError(f"{duplicates[0]!r} appears twice in one object")
+        raise ValueError(f"the field {duplicates[0]!r} appears twice in one object")
     return dict(members)
 
 
@@ -132,7 +135,7 @@ def _convert(fields: dict[str, Any], json_type: type[msgspec.Struct], api_type: 
         try:
             arguments[argument] = _parse_field(name, getattr(parsed, name))
         except (ValueError, msgspec.ValidationError) as error:
-            raise ValueError(f"{name}: {error}") from None
+            raise ValueError(f"the field {name} is invalid: {error}") from None
     try:
         return api_type(**arguments)
     except TypeError as missing:

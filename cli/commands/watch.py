@@ -88,7 +88,7 @@ def watch_command(
 
 
 class _StderrLogHandler(logging.Handler):
-    """A log handler that prints the client's warnings about outages and resets on stderr."""
+    """A log handler that prints a watch's warnings on stderr, such as a lost connection or possibly missed events."""
 
     def emit(self, record: logging.LogRecord) -> None:
         note(f"kvstore: {escape_unprintable(record.getMessage())}")

@@ -18,12 +18,15 @@ if TYPE_CHECKING:  # `kvstore --help` imports this module, and must not load the
     from kvstore.backends.cluster.nodes import Nodes
 
 QUERY_TIMEOUT_S = 3.0
-"""A node that does not respond within this time is reported as unreachable, because a person is waiting."""
+"""How long to wait for a node before reporting it as unreachable.
+
+The time is short, because a person is waiting.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """The cluster overview and the readiness that the node at one address reported."""
+    """What the node at one address reported: its view of the cluster, and whether it is ready to serve requests."""
 
     address: str
     overview: ClusterOverview
@@ -45,7 +48,7 @@ class NodeFailure:
 
     @property
     def is_permission_denied(self) -> bool:
-        """Return whether the node rejected the request because the token is missing or insufficient."""
+        """Return whether the node rejected the request because the access token is missing or insufficient."""
         return isinstance(self.error, NotAllowed)
 
     @property
@@ -86,14 +89,14 @@ class AdminClient:
         return DiscoveredNodes(first.statuses + second.statuses, first.failures + second.failures)
 
     async def query_all(self, addresses: Iterable[str]) -> DiscoveredNodes:
-        """Fetch the cluster overview and the readiness from all the given addresses concurrently."""
+        """Ask the nodes at all the given addresses, concurrently, for their view of the cluster and their readiness."""
         results = await asyncio.gather(*map(self._query, addresses))
         statuses = [result for result in results if isinstance(result, NodeStatus)]
         failures = [result for result in results if isinstance(result, NodeFailure)]
         return DiscoveredNodes(statuses, failures)
 
     async def fetch_overview(self, address: str) -> ClusterOverview:
-        """Return the cluster overview of the node at `address`. Raises KvstoreError if the request fails."""
+        """Return the view of the cluster that the node at `address` has. Raises KvstoreError if the request fails."""
         body = await self._nodes.get_json(CLUSTER, only=address, timeout_s=QUERY_TIMEOUT_S)
         try:
             return ClusterOverview.from_json(body)

@@ -29,7 +29,9 @@ def backup_errors_as_failures() -> Iterator[None]:
             str(error), ExitCode.VIOLATION if isinstance(error, CorruptBackup) else ExitCode.USAGE
         ) from None
     except OSError as error:
-        raise CommandFailed(f"{error.filename or 'the backup'}: {error.strerror}; no file was replaced") from None
+        raise CommandFailed(
+            f"Cannot read or write {error.filename or 'the backup'}: {error.strerror}; no file was replaced"
+        ) from None
 
 
 def check_progress(progress: ProgressDisplay, path: Path) -> OnProgress:

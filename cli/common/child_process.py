@@ -49,8 +49,9 @@ class CommandProcess:
         self.own_group = own_group
         """Whether the command has its own process group. If not, it gets the terminal's signals directly."""
         self._terminating_pids: list[int] = []
-        """On macOS, the command's descendants when `terminate()` began. They cannot be found again once their parent
-        has exited.
+        """On macOS, the pids of the command's descendants at the moment when `terminate()` began.
+
+        They are saved because a descendant cannot be found again once its parent has exited.
         """
 
     @classmethod
@@ -224,7 +225,10 @@ _SI_KERNEL = 0x80
 """The `si_code` of a signal that the kernel sent, as it does for a terminal. From asm-generic/siginfo.h."""
 
 SignalHandler = Callable[[signal.Signals, bool], None]
-"""A callback that gets a signal, and whether a terminal sent that signal to its whole foreground process group."""
+"""A callback for a received signal.
+
+Its second argument is True if a terminal sent the signal to its whole foreground process group, as it does for Ctrl-C.
+"""
 
 
 def intercept_signals(handler: SignalHandler) -> list[signal.Signals]:

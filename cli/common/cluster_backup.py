@@ -16,7 +16,10 @@ from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupW
 from kvstore.tools.backup.snapshot_client import SnapshotDownload
 
 SNAPSHOT_ATTEMPTS = 12
-"""How many snapshots to try for one backup. A membership change has five epochs, and each may invalidate a snapshot."""
+"""How many snapshots to try for one backup.
+
+A membership change goes through five phases, and each may invalidate a snapshot that is being downloaded.
+"""
 
 PathForTime = Callable[[int], Path]
 """A function that returns the backup file's path, given the snapshot's Unix time in milliseconds."""
@@ -75,9 +78,9 @@ async def _write_snapshot(
 
 
 def _base_reference(base_chain: Sequence[Backup], path: Path, cluster_id: str) -> tuple[str, bytes]:
-    """Check that a new backup at `path` can build on `base_chain`, and return the name and path of its direct base.
+    """Check that a new incremental backup at `path` can build on the existing backups in `base_chain`.
 
-    Both results are empty for a full backup.
+    Return the id and the path of the newest of those backups. Both are empty for a full backup.
     """
     if not base_chain:
         return "", b""

@@ -17,7 +17,7 @@ class MemberOverview(msgspec.Struct, frozen=True):
     name: str
     node_id: int = msgspec.field(name="slot")
     state: str
-    """One of "self" (the responding node), "alive", "suspect" and "down"."""
+    """The member's state: "self" (the responding node), "alive", "suspect" or "down"."""
     http: str | None = None
     """The HOST:PORT of the member's HTTP API, or None if the member has not announced it yet."""
     protocol: int | None = None
@@ -29,7 +29,7 @@ class CandidateOverview(msgspec.Struct, frozen=True):
 
     name: str
     peer: str
-    """The HOST:PORT at which other nodes reach the candidate."""
+    """The HOST:PORT at which other nodes reach the node that is waiting to join."""
 
 
 class ConvergenceOverview(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class ConvergenceOverview(msgspec.Struct, frozen=True):
     hints: int = 0
     """The number of writes that the node keeps for unreachable replicas."""
     displaced_writes: int = msgspec.field(default=0, name="kept_aside")
-    """The number of weak writes that are waiting to be proposed again."""
+    """The number of weak writes that a concurrent strong operation overwrote, and that the node has yet to reapply."""
     partitions_in_sync: int = 0
     partitions_differing: int = 0
     partitions_unchecked: int = 0
@@ -64,7 +64,7 @@ class ClusterOverview(msgspec.Struct, frozen=True):
     """The complete JSON response. `--output json` prints from it, so that fields of newer releases are not lost."""
     candidates: tuple[CandidateOverview, ...] = ()
     authentication: bool = False
-    """Whether the node requires a token."""
+    """Whether the node requires an access token."""
     restore_unfinished: bool = False
     convergence: ConvergenceOverview | None = None
 
@@ -84,7 +84,7 @@ class ClusterOverview(msgspec.Struct, frozen=True):
         return self.is_member_according_to(self)
 
     def is_member_according_to(self, other: ClusterOverview) -> bool:
-        """Return whether the node that sent this overview is listed as a member in `other`.
+        """Return whether the responding node is listed as a member in `other`, another node's view of the cluster.
 
         The node id must match as well as the name, because the name of a removed member can be used again.
         """

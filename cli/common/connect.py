@@ -39,7 +39,10 @@ def with_nodes(options: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) 
 
 @contextmanager
 def no_response_as_unreachable() -> Iterator[None]:
-    """Turn a read timeout into NoNodeReachable if no node responded at all, so that the exit code says so."""
+    """Turn a read timeout into NoNodeReachable if no node responded at all.
+
+    The command then exits with the code for "no node reachable".
+    """
     try:
         yield
     except ReadTimedOut as error:
@@ -93,8 +96,9 @@ def without_creating_file(options: CliOptions) -> Iterator[CliOptions]:
 
 
 def _would_be_created(file: str) -> bool:
-    """Return whether opening the store would create `file`. If creation would fail, return False so the store reports
-    why.
+    """Return whether opening an embedded store at `file` would create the file.
+
+    The result is False if creating it would fail, so that the caller opens the store and gets the real error.
     """
     from kvstore.storage.shared_file.filesystem_check import network_file_system_of  # noqa: PLC0415
 
@@ -111,7 +115,8 @@ def _would_be_created(file: str) -> bool:
 def create_store(options: CliOptions, *, routing: bool = False, **store_options: Any) -> Store:
     """Return the Store that `options` select, without opening it. Raises UsageError for an invalid address.
 
-    `store_options` are passed to `store_at()`. Routing is off by default, because it only pays off for many requests.
+    `store_options` are passed to `store_at()`. By default, requests are not routed directly to a key's replicas,
+    because fetching the routing table only pays off for many requests.
     """
     from kvstore.client.stores import store_for_address  # noqa: PLC0415
 
@@ -125,4 +130,4 @@ def create_store(options: CliOptions, *, routing: bool = False, **store_options:
     try:
         return FileStore(file, timeout_s=store_options.get("timeout_s", TIMEOUT_S))
     except ValueError as error:
-        raise click.UsageError(f"--file: {error}") from error
+        raise click.UsageError(f"Invalid value for --file: {error}") from error

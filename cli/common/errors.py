@@ -12,7 +12,7 @@ from kvstore import errors
 from kvstore.api.connection_problems import connection_problem
 
 TOKEN_ADVICE = "set KVSTORE_TOKEN to a valid token, or pass a token file with --token-file or KVSTORE_TOKEN_FILE"
-"""The advice that ends a message about a missing or rejected token."""
+"""The advice that ends a message about a missing or rejected access token."""
 
 
 class ExitCode(IntEnum):
@@ -26,7 +26,7 @@ class ExitCode(IntEnum):
     NOT_APPLIED = 5
     """The request was certainly not applied, for example because too few replicas were reachable or a disk was full."""
     UNKNOWN = 6
-    """A write may have been applied or may still be, or too few nodes responded to a read in time."""
+    """The outcome of a write is unknown, or too few nodes responded to a read in time."""
     NOT_ALLOWED = 7
     UNREACHABLE = 8
     VIOLATION = 9

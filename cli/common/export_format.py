@@ -38,8 +38,10 @@ MANIFEST_HEADER = (
     "# Written by `kvstore export`: what the files beside this folder don't say by their names and bytes.\n"
     "# One line a file. `key` is given where the path is not the key; `expires_at` is when the value expires.\n"
 )
-"""The comment at the top of the manifest. Keep it byte for byte: every release compares an existing manifest with the
-one it would write, and rewrites the file if they differ.
+"""The comment at the top of an export's manifest file.
+
+Keep it byte for byte: every release compares an existing manifest with the one it would write, and rewrites the file if
+they differ.
 """
 
 EXPIRY_TOLERANCE_S = 1.0
@@ -50,9 +52,15 @@ second, and the response takes time to arrive.
 _MIME_TYPES = mimetypes.MimeTypes()
 """Python's built-in table of media types. Unlike the system's table, it is the same on every machine."""
 _DIGEST_BYTES = 16
-"""The size of the key's hash in a fallback file name. It is large enough to rule out collisions."""
+"""The size of the hash in the generated file name of an exported key that is not a valid path.
+
+The hash is large enough to rule out collisions.
+"""
 _NAME_CHARACTERS_MAX = 80
-"""How much of the key a fallback file name shows. This keeps the name within the limits of file systems."""
+"""How many characters of a key appear in its generated file name, if the key itself is not a valid path.
+
+The limit keeps the name short enough for all file systems.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,13 +94,13 @@ class ManifestRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
     file: str
     """The file's path relative to the exported directory."""
     key: str | None = None
-    """The key, or None if the key equals the path."""
+    """The key that an exported file holds, or None if the key equals the file's path."""
     content_type: Annotated[str, msgspec.Meta(pattern=r"^[ -~]*\Z")] | None = None
     """The content type, or None if it follows from the file's extension."""
     expires_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
 
     def matches(self, other: ManifestRecord) -> bool:
-        """Return whether another record has the same key, the same content type and about the same expiry time."""
+        """Return whether two manifest lines have the same key, the same content type and about the same expiry time."""
         return (self.key, self.content_type) == (other.key, other.content_type) and _is_same_expiry(
             self.expires_at, other.expires_at
         )
@@ -109,7 +117,10 @@ def content_type_for_path(path: str) -> str:
 
 
 def manifest_record_for(path: str, key: str, stored: StoredValue) -> ManifestRecord:
-    """Return the manifest record for a key that is exported to `path`, omitting what the path implies."""
+    """Return the line for an export's manifest that describes a key written to `path`.
+
+    The key and the content type are omitted if they follow from the path.
+    """
     content_type = None if stored.content_type == content_type_for_path(path) else stored.content_type
     return ManifestRecord(path, None if key == path else key, content_type, stored.expires_at)
 
@@ -133,13 +144,13 @@ def encode_manifest(records: Iterable[ManifestRecord]) -> bytes:
 
 
 def parse_manifest(text: str, *, allow_truncated: bool = False) -> dict[str, ManifestRecord]:
-    """Parse a manifest and return its records by file path. If a file has several lines, the last one applies.
+    """Parse an export's manifest, and return its records by file path. If a path occurs twice, the last line applies.
 
     `allow_truncated` accepts an empty manifest or an incomplete last line, which a power failure can leave behind.
     Raises ValueError if the manifest is invalid.
     """
     if not text and not allow_truncated:
-        raise ValueError("the file is empty")
+        raise ValueError("the manifest file is empty")
     lines = text.split("\n")
     records = {}
     for number, line in enumerate(lines, 1):
@@ -150,7 +161,7 @@ def parse_manifest(text: str, *, allow_truncated: bool = False) -> dict[str, Man
         except (msgspec.MsgspecError, UnicodeError) as error:
             if allow_truncated and number == len(lines):
                 break
-            raise ValueError(f"line {number}: {error}") from None
+            raise ValueError(f"line {number} cannot be parsed: {error}") from None
         records[record.file] = record
     return records
 
@@ -167,7 +178,7 @@ def read_manifest(directory: Path, *, allow_truncated: bool = False) -> dict[str
         problem = f"Cannot read the export manifest {path}: {error.strerror}"
         advice = "Make the file readable"
     except ValueError as error:
-        problem = f"Invalid export manifest {path}, {error}"
+        problem = f"Invalid export manifest {path}: {error}"
         advice = "Correct the error, or delete the invalid part to continue without its information"
     raise CommandFailed(
         f"{problem}. Nothing was changed, because the manifest holds the keys, content types and expiry times of the "

@@ -49,7 +49,7 @@ class CliOptions:
     """The request timeout in seconds."""
     idempotency_key: str | None = None
     receipt: bool = False
-    """Whether to print the receipt, which shows the consistency level and the replicas behind a response."""
+    """Whether to print which consistency level and which replicas served each request (the `--receipt` option)."""
     credential_files: dict[str, str] = field(default_factory=dict)
     """The credential files given on the command line, by the name of the `Credentials` field."""
 
@@ -142,7 +142,7 @@ SOURCE_PRECEDENCE = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSourc
 """The rank of each source of an option value. The command line overrides the environment, which overrides the default.
 """
 TOKEN_EXPOSURE = "because the token would be visible in the process list and the shell history"
-"""The reason why a token is not accepted on the command line, as a clause for error messages."""
+"""The part of an error message that explains why an access token is not accepted on the command line."""
 _BOTH_FLAGS = ("--file", "--endpoints")
 _ALTERNATIVES = {
     "status": "Use `kvstore health` to check that the store responds",
@@ -153,7 +153,7 @@ _ALTERNATIVES = {
     "backup": "Use `kvstore copy FROM backup:PATH` to back up the store's keys",
     "restore": "Use `kvstore copy backup:PATH TO` to load a backup into the store",
 }
-"""For commands that need kvstore nodes, what to use instead with a file or an engine."""
+"""For each command that works only on kvstore nodes, what to suggest to a user of a file or an engine such as etcd."""
 
 
 def _cluster_only_error(origin: str, scheme: str) -> click.UsageError:

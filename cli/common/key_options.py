@@ -87,10 +87,11 @@ def parse_fence(fence: str | None, environment: Mapping[str, str]) -> Fence | No
 
 
 def read_can_carry_fence(consistency: str | None, environment: Mapping[str, str]) -> bool:
-    """Return whether a read should send the fencing token that it inherited from `lock run`.
+    """Return whether a read that runs under `kvstore lock run` should send that lock's fencing token.
 
-    A weak or eventual read cannot carry a token, and nodes do not know a lock that is stored in a file. A read does no
-    harm and the user did not ask for fencing explicitly, so such a read drops the token instead of failing.
+    The token cannot be used in two cases: the read is weak or eventual, or the read goes to nodes while the lock is
+    stored in a local file. The read then omits the token instead of failing, because a read does no harm and the user
+    did not explicitly ask for fencing.
     """
     return consistency in (None, "strong") and not environment.get("KVSTORE_FILE")
 
@@ -98,8 +99,9 @@ def read_can_carry_fence(consistency: str | None, environment: Mapping[str, str]
 def ignore_file_variable(options: CliOptions) -> None:
     """Make the command ignore KVSTORE_FILE, and warn if the command then falls back to the default endpoints.
 
-    `put`, `get`, `delete KEY` and `list` call this, so that they keep using nodes while KVSTORE_FILE names the file
-    that holds the user's locks. `--file` on the command line still selects an embedded store.
+    A user may set KVSTORE_FILE to keep locks in a local file while the data is in a cluster. So `put`, `get`, `delete
+    KEY` and `list` call this function, and keep using the cluster. `--file` on the command line still selects an
+    embedded store.
     """
     if options.file_source is not ParameterSource.COMMANDLINE:
         options.file = None

@@ -11,7 +11,7 @@ from kvstore.cli.common.options import Decorated, option
 from kvstore.tools.local.cluster import HOST, PEER_PORT_OFFSET, Layout, is_free
 
 NODES_MAX = 16
-"""The size limit of a local cluster. More nodes on a single machine would demonstrate nothing new."""
+"""The most nodes in a local cluster. More nodes on a single machine would demonstrate nothing new."""
 BASE_PORT_MAX = 65_535 - PEER_PORT_OFFSET - NODES_MAX
 """The highest base port at which all HTTP and peer ports of the largest local cluster are valid."""
 

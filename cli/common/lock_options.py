@@ -28,15 +28,19 @@ OWNER_BYTES_MAX = 256
 PERMITS_MAX = 100
 """The maximum number of simultaneous holders of one lock. The store rejects a higher number."""
 TOKEN_CHARACTERS_MIN = 20
-"""The minimum length of a lock token, because a shorter one could be guessed. No option name is this long."""
+"""The minimum length of a lock token, because a shorter one could be guessed.
+
+No option name is this long, so a token that starts with a dash can be told from an option.
+"""
 _LOCK_TOKEN = re.compile("[0-9a-f]{48}")
 """The format of a generated lock token, which distinguishes it from an access token."""
 
 
 def _token_or_fallback(context: click.Context, parameter: click.Parameter, token: str | None) -> str:
-    """Return the TOKEN argument. If it is missing, use KVSTORE_TOKEN provided that it looks like a lock token.
+    """Return the lock token from the TOKEN argument or, if that is missing, from KVSTORE_TOKEN.
 
-    In that case the variable is removed, so that the lock token is not sent to the nodes as an access token.
+    KVSTORE_TOKEN normally holds an access token, so it is used only if its value looks like a lock token. The variable
+    is then removed, so that the lock token is not sent to the nodes as an access token.
     """
     if token is not None:
         return token
@@ -54,7 +58,7 @@ def _parse_wait(text: str) -> float:
     try:
         return parse_duration(text)
     except ValueError as error:
-        raise ValueError(f"{error}, or `forever` to wait without limit") from None
+        raise ValueError(f"{error}. To wait without a time limit, use `forever`.") from None
 
 
 name_argument = click.argument("name", type=KEY)
@@ -87,7 +91,10 @@ class TokenCommand(DashArgumentCommand):
     """A command that takes a lock token as an argument. Tokens are random text, so they may start with a dash."""
 
     def is_argument(self, word: str, known_flags: set[str]) -> bool:
-        """Return whether a word that starts with a dash is an argument. A long unknown option counts as the token."""
+        """Return whether a command-line word that starts with a dash is an argument and not an option.
+
+        A word that is long enough to be a lock token, and is not a known option, counts as an argument.
+        """
         is_long = word[:1] == "-" and len(word) >= TOKEN_CHARACTERS_MIN
         return (is_long and word.partition("=")[0] not in known_flags) or super().is_argument(word, known_flags)
 

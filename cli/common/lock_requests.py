@@ -47,7 +47,10 @@ def acquire_lease(
 def renew_or_release(
     options: CliOptions, result_field: Literal["renewed", "released", "resigned"], subject: str, name: str, token: str
 ) -> None:
-    """Renew a lease if `result_field` is "renewed", or release it otherwise. Then print that field as true."""
+    """Renew a lock's lease if `result_field` is "renewed", and release the lock otherwise.
+
+    On success, print a result such as `renewed: true`.
+    """
     action = "renewing" if result_field == "renewed" else "releasing"
     lock_token = read_token(token)
 

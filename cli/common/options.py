@@ -38,7 +38,10 @@ class DashArgumentCommand(click.Command):
     """
 
     def make_parser(self, ctx: click.Context) -> Any:
-        """Return a parser that treats the words that `is_argument` accepts as arguments, despite their leading dash."""
+        """Return a command-line parser that can treat a word such as `-5` as an argument instead of an option.
+
+        `is_argument` decides for each word.
+        """
         parser = super().make_parser(ctx)
         parse = parser.parse_args
         known_flags = {flag for parameter in self.get_params(ctx) for flag in parameter.opts}
@@ -103,7 +106,10 @@ def option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
 
 
 def _set_endpoints(context: click.Context, _: click.Parameter, value: str | None) -> None:
-    """Store a command's own `--endpoints`, which overrides one before the command name and KVSTORE_ENDPOINTS."""
+    """Store the value of an `--endpoints` option that follows the command name.
+
+    This value overrides both KVSTORE_ENDPOINTS and an `--endpoints` option before the command name.
+    """
     if value is not None:
         options = context.ensure_object(CliOptions)
         options.address = value
@@ -122,7 +128,10 @@ def _store_in_options(context: click.Context, parameter: click.Parameter, value:
 
 
 def output_option(help_text: str) -> Callable[[Decorated], Decorated]:
-    """Return a command's own `-o` option, which overrides one before the command name and KVSTORE_OUTPUT."""
+    """Return the `-o` option that may follow the command name.
+
+    This option overrides both KVSTORE_OUTPUT and an `-o` option before the command name.
+    """
     kind = click.Choice(OUTPUTS)
     return click.option("-o", "--output", type=kind, expose_value=False, callback=_store_in_options, help=help_text)
 

@@ -1,4 +1,4 @@
-"""Stops a command cleanly on Ctrl-C, SIGTERM or SIGHUP, and tells the user what happened to a change in progress.
+"""Stops a command cleanly on Ctrl-C, SIGTERM or SIGHUP, and tells the user what happened to a write in progress.
 
 By default, Python raises KeyboardInterrupt wherever the program happens to be, even in an import, in a destructor or
 during shutdown. Here a signal instead cancels the coroutine that `run()` is running, which lets that coroutine clean
@@ -24,7 +24,10 @@ if TYPE_CHECKING:  # cli/main.py imports this module first, so it avoids slow im
 _SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK") if hasattr(signal, name)]
 """The signals that stop a command. Windows has SIGBREAK (Ctrl-Break) and no SIGHUP."""
 _GRACEFUL_SIGNALS_MAX = 2
-"""How many signals only cancel the running task. The first cancels the work, and the second cancels its cleanup."""
+"""How many signals, such as Ctrl-C, are handled gracefully before the next one exits the process immediately.
+
+The first cancels the command's work, and the second cancels its cleanup.
+"""
 _SHOW_CURSOR = b"\x1b[?25h"
 
 
@@ -37,11 +40,15 @@ class _SignalState:
         self.signal_count = 0
         """The number of signals received so far."""
         self.exit_code = 128 + signal.SIGINT
-        """The exit code to use after a signal: 128 plus the first signal's number, or the command's own code once it
-        has finished.
+        """The exit code to use after a signal, which is 128 plus the number of the first signal.
+
+        Once the command has finished, this is the command's own exit code instead.
         """
         self.change_status = ""
-        """A clause that tells the user the state of the command's change, or "" if no change has been started."""
+        """The text that tells the user what happened to the command's write if the command is interrupted.
+
+        It is empty if no write has started.
+        """
 
 
 _state = _SignalState()
@@ -101,7 +108,7 @@ def _on_signal(number: int, _: FrameType | None) -> None:
 
 
 def report_interruption() -> int:
-    """Print the state of the interrupted change, if any, and return the exit code for the interruption."""
+    """Tell the user what happened to the write, if any, that a signal interrupted, and return the exit code."""
     if _state.change_status:
         signal_name = signal.Signals(_state.exit_code - 128).name
         with suppress(OSError):
@@ -110,9 +117,10 @@ def report_interruption() -> int:
 
 
 async def track_change(description: str, work: Awaitable[Result]) -> Result:
-    """Await a request that changes data, so that an interruption in the meantime is reported as an unknown outcome.
+    """Await a write request, and report its outcome as unknown if a signal interrupts the command in the meantime.
 
-    `description` names the change, and must fit into "the outcome of ... is unknown" and "... is done".
+    `description` names the write, such as "creating the token". It is inserted into the messages "the outcome of ... is
+    unknown" and "... is done".
     """
     _state.change_status = f"the outcome of {description} is unknown: it may take effect later; check before you retry"
     try:
@@ -125,12 +133,12 @@ async def track_change(description: str, work: Awaitable[Result]) -> Result:
 
 
 def set_change_status(status: str) -> None:
-    """Set the clause that reports the state of the command's change if the command is interrupted later."""
+    """Set the text that tells the user the state of their data if a signal interrupts the command later."""
     _state.change_status = status
 
 
 def change_status() -> str:
-    """Return the clause that describes the state of the command's change, or "" if no change has been started."""
+    """Return the text that tells the user how far the command's writes have got, or "" if no write has started."""
     return _state.change_status
 
 

@@ -1,9 +1,11 @@
-"""The options, the client session and the final report that the `import` and `export` commands share.
+"""The options, the client setup and the final report that the `import` and `export` commands share.
 
-Both commands can resume after an interruption without a list of finished keys. Such a list would be wrong as soon as
-someone else changed the store or the directory. Instead, they skip every key whose value, content type and expiry time
-already match. An import finds the keys with a matching size in the listing, and reads and compares only those. An
-export reads every value again and compares it byte for byte with the existing file.
+Both commands resume after an interruption by skipping every key whose value, content type and expiry time already
+match. They keep no list of finished keys, because such a list would be wrong as soon as someone else changed the store
+or the directory.
+
+An import lists the stored keys, and reads and compares only the values that have the same size as their file. An export
+reads every value again, and compares it byte for byte with the existing file.
 """
 
 from __future__ import annotations
@@ -59,13 +61,18 @@ class TransferReport:
     """The result of an import or an export."""
 
     counts: dict[str, int]
-    """The number of keys with each outcome. "unchanged" means that the destination already had the same value, content
-    type and expiry time. "gone" means that the key was deleted or expired between the listing and the read.
+    """The number of keys with each outcome of an import or export. "unchanged" means that the destination already had
+    the same value, content type and expiry time. "gone" means that the key was deleted or expired after it was listed
+    and before it was read.
     """
     warning_field: Literal["expired", "others"]
     """The output field under which `warning_keys` are reported."""
     warning_keys: list[str] = field(default_factory=list)
-    """For an import, the keys that had already expired. For an export, the keys of unrelated files in the directory."""
+    """The keys that the final report warns about.
+
+    For an import, these keys had already expired. For an export, they stand for files in the directory that the export
+    did not produce.
+    """
     failed: list[SkippedFile] = field(default_factory=list)
 
 

@@ -19,23 +19,27 @@ from kvstore.cli.common.signals import run
 from kvstore.errors import TooLarge
 
 _EMBEDDED_STORE_ADVICE = "To use the file as an embedded store, put --file before the command: kvstore --file PATH ..."
-"""Advice for a user who may have confused the `--file` of `put` and `get` with the program's own `--file`."""
+"""Advice for a user who may have confused two options that are both called `--file`.
+
+After `put` or `get`, the option names a file with the value. Before the command name, it selects an embedded store.
+"""
 
 
 def read_limited(source: BinaryIO, json_bytes_max: int | None = None) -> bytes:
     """Read a stream to its end, but raise TooLarge instead of reading more than any node accepts.
 
-    `json_bytes_max` is the limit if the stream is a JSON document that contains values, and not a single value. The
-    error's message completes the sentence "The file is ...".
+    `json_bytes_max` is the limit if the stream is a JSON document that contains values, and not a single value.
     """
     if json_bytes_max is not None:
         if len(document := source.read(json_bytes_max + 1)) > json_bytes_max:
-            raise TooLarge(f"larger than {json_bytes_max:,} bytes, which is more JSON than any node accepts")
+            raise TooLarge(
+                f"the JSON input is larger than {json_bytes_max:,} bytes, which is more than any node accepts"
+            )
         return document
     value = source.read(VALUE_BYTES_CEILING + 1)
     if len(value) > VALUE_BYTES_CEILING:
         raise TooLarge(
-            f"larger than {VALUE_BYTES_CEILING:,} bytes, which is more than any node accepts "
+            f"the value is larger than {VALUE_BYTES_CEILING:,} bytes, which is more than any node accepts "
             "(a node's limit is set by --value-bytes-max and is 1 MiB by default)"
         )
     return value
@@ -79,7 +83,7 @@ def read_file(path: str, json_bytes_max: int | None = None) -> bytes:
     except OSError as error:
         raise click.UsageError(f"Cannot read {source_name}: {error.strerror}. Nothing was written.") from error
     except TooLarge as error:
-        raise click.UsageError(f"Too large: {source_name} is {error}. Nothing was written.") from error
+        raise click.UsageError(f"Too large: in {source_name}, {error}. Nothing was written.") from error
 
 
 def refuse_to_overwrite_store(path: Path) -> None:
@@ -114,8 +118,8 @@ def write_file(path: Path, value: bytes) -> None:
 async def _replace_atomically(path: Path, value: bytes, old_stat: os.stat_result | None) -> None:
     """Write the value to a temporary file with the old file's permissions, and rename that file to `path`.
 
-    This is a coroutine that never awaits. Under `signals.run()` a signal only cancels the task, so it cannot interrupt
-    the write and leave the temporary file behind.
+    This function is a coroutine only so that Ctrl-C cannot leave the temporary file behind. Under `signals.run()`, a
+    signal takes effect only at an `await`, and this function has none.
     """
     temporary = path.with_name(f".kvstore-{os.getpid()}")
     try:

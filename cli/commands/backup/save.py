@@ -52,8 +52,8 @@ def save_to_directory(options: CliOptions, directory: Path, keep: int, since: Pa
 def repeat_forever(take_backup: Callable[[], None], directory: Path, interval_s: float) -> None:
     """Take a backup whenever the newest backup in the directory is `interval_s` seconds old.
 
-    The interval is not counted from the start of the process, because frequent restarts would then rotate all older
-    backups out of the directory.
+    The command does not simply take a backup each time it starts. Only the newest few backups are kept, so frequent
+    restarts would then delete all older ones.
     """
     while True:
         for newest in find_backups(directory.glob(rotation.PATTERN))[-1:]:

@@ -20,11 +20,17 @@ from kvstore.storage.sqlite.checking.findings import StoragePart
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME
 
 IN_PLACE_REPAIRS_MAX = 100
-"""A node repairs only a few corrupt keys per second. With more than this many, recovering all keys is quicker."""
+"""The most corrupt keys for which `kvstore check` advises letting the node repair them one by one.
+
+A node repairs only a few keys per second, so with more it is quicker to fetch all keys from the other replicas.
+"""
 PARTS_WITHOUT_DATA = (StoragePart.SUMS, StoragePart.RESERVE)
 """The parts of a data directory that hold no user data, and that a node can rebuild on its own."""
 STARTUP_ALLOWANCE_S = 10
-"""The time that the advice allows for a node to connect to its peers, and for one failed repair round."""
+"""The extra time that `kvstore check` adds to its estimate of how long a node needs to repair corrupt keys.
+
+It covers connecting to the peers and one failed repair attempt.
+"""
 
 
 class RemedyStep(NamedTuple):
@@ -43,7 +49,7 @@ class Advice(NamedTuple):
 
 
 def advise(diagnosis: Diagnosis, others: OtherReplicas) -> Advice:
-    """Return the advice for a data directory. An intact directory gets the remedy "none"."""
+    """Return how to fix a checked data directory. If the directory is intact, the remedy is "none"."""
     advice = _advise_on_database(diagnosis, others)
     if diagnosis.has_left or all(finding.part is not StoragePart.RESERVE for finding in diagnosis.findings):
         return advice
@@ -88,7 +94,7 @@ def _advise_on_database(diagnosis: Diagnosis, others: OtherReplicas) -> Advice:
 
 
 def _in_place_repair_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Iterator[RemedyStep]:
-    """Yield the steps with which the node keeps its database and repairs the corrupt records itself."""
+    """Yield the operator's instructions for keeping a node's database and letting the node repair its corrupt keys."""
     if unavailable := _unavailable_members(diagnosis, others):
         yield RemedyStep(f"Make sure that these members are running: {unavailable}.")
     yield _start_step(diagnosis)
@@ -102,7 +108,7 @@ def _in_place_repair_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Itera
 
 
 def _full_recovery_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Iterator[RemedyStep]:
-    """Yield the steps with which the node starts with an empty database and recovers all keys from its peers."""
+    """Yield the operator's instructions for starting a node with an empty database, which it refills from its peers."""
     if unavailable := _unavailable_members(diagnosis, others):
         yield RemedyStep(
             f"First make sure that these members are running and ready, with nothing quarantined: {unavailable}. If "
@@ -121,7 +127,7 @@ def _full_recovery_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Iterato
 
 
 def _restore_steps(diagnosis: Diagnosis, member_count: int) -> Iterator[RemedyStep]:
-    """Yield the steps that restore a backup, for a cluster that stores only one replica of each key."""
+    """Yield the operator's instructions for restoring a backup, for a cluster with only one replica of each key."""
     if member_count > 1:
         yield RemedyStep(
             "Stop all other members and restart them with empty data directories, because a backup is restored into "
@@ -133,7 +139,10 @@ def _restore_steps(diagnosis: Diagnosis, member_count: int) -> Iterator[RemedySt
 
 
 def _unavailable_members(diagnosis: Diagnosis, others: OtherReplicas) -> str:
-    """Return a list of the members that the recovery needs but cannot use right now, or "" if there are none."""
+    """Return, as text, the members that a corrupt node must recover its data from but that are unavailable.
+
+    The text is empty if there are none.
+    """
     if diagnosis.topology is None:
         return "all other members"
     return ", ".join(
@@ -142,7 +151,7 @@ def _unavailable_members(diagnosis: Diagnosis, others: OtherReplicas) -> str:
 
 
 def _move_files_steps(data_dir: Path) -> Iterator[RemedyStep]:
-    """Yield the step that moves the database files into a new subdirectory, if any of those files exist.
+    """Yield the operator's instruction to move a node's database files, if any exist, into a new subdirectory.
 
     The data directory itself is not renamed, because it may be a mount point and must keep its owner.
     """

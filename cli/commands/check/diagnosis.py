@@ -79,9 +79,10 @@ def diagnose(data_dir: Path, on_progress: OnProgress) -> Diagnosis:
 
 
 def _find_lost_rows(inspection: Inspection, partitions: int, on_progress: OnProgress) -> list[CorruptionFinding]:
-    """Detect rows that are missing or have reverted to an older state, by comparing all rows with the hash trees.
+    """Detect database rows that have disappeared or reverted to an older state.
 
-    Such a row fails no checksum. However, its hash tree leaf was written together with it, and so no longer matches.
+    Such a row does not fail its own checksum. However, every write also updates a checksum in the hash trees (Merkle
+    trees) that anti-entropy repair uses. Comparing all rows with those trees therefore reveals the loss.
     """
     trees = HashTrees(partitions, inspection.leaves)
     for done, (key, ballot, fences) in enumerate(inspection.versions()):

@@ -28,7 +28,10 @@ from kvstore.errors import KvstoreError
 CONCURRENT_KEYS = 32
 """How many corrupt keys are looked up on the other replicas at once."""
 KEYS_TIMEOUT_S = 10.0
-"""The time limit for looking up all corrupt keys. For the remaining keys, the report only names the replicas."""
+"""The time limit for looking up all corrupt keys on the other replicas.
+
+For keys that are not looked up in time, the report of `kvstore check` names the replicas but not their versions.
+"""
 
 
 @dataclass
@@ -42,9 +45,12 @@ class OtherReplicas:
     notes: list[str] = field(default_factory=list)
     """Remarks for the report, such as why a node could not be queried."""
     endpoints: tuple[str, ...] = ()
-    """The endpoints that the user gave. The suggested commands repeat them."""
+    """The endpoints that the user gave to `kvstore check`. The repair commands that it suggests include them."""
     credential_files: dict[str, str] = field(default_factory=dict)
-    """The credential files that the user gave. The suggested commands repeat them."""
+    """The credential files that the user gave to `kvstore check`.
+
+    The repair commands that it suggests include them.
+    """
 
     def can_recover_from(self, name: str) -> bool:
         """Return whether the named member responded, is ready, and has no corrupt records of its own."""
@@ -98,7 +104,7 @@ async def query_other_replicas(diagnosis: Diagnosis, options: CliOptions) -> Oth
 async def _find_http_endpoint(member: Member, topology: Topology, scheme: str) -> str | None:
     """Ask a member's peer port for its HTTP endpoint, because a data directory stores only peer addresses.
 
-    Only the port of the reply is used, so that the user's token is never sent to a host other than the member's.
+    Only the port in the reply is used, so that the user's access token is never sent to a host other than the member's.
     """
     protocol = REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION
     caller = NodeIdentity(protocol, topology.cluster_id, "check", "", "", "")
@@ -110,7 +116,10 @@ async def _find_http_endpoint(member: Member, topology: Topology, scheme: str) -
 
 
 def _classify_nodes(discovered: DiscoveredNodes, diagnosis: Diagnosis, others: OtherReplicas) -> None:
-    """Add the other members of the data directory's cluster to `others`, and add notes about all other nodes."""
+    """Sort the queried nodes by whether they belong to the same cluster as the checked data directory.
+
+    The other members of that cluster are added to `others`, and every remaining node gets a note in the report.
+    """
     any_responded = bool(discovered.statuses) or any(failure.is_permission_denied for failure in discovered.failures)
     for failure in discovered.failures:
         if failure.is_permission_denied:

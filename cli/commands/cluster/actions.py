@@ -40,13 +40,13 @@ class ClusterActions:
         self._output = output
 
     async def stage(self, step: str, **fields: object) -> ExitCode:
-        """Add one step, such as "join" or "leave", to the staged membership change."""
+        """Add one action, such as "join" or "leave", to the membership change that is being prepared."""
         staging = _retry_until_known(lambda: self._client.post(f"{CLUSTER}/{step}", ChangePlan, **fields))
         show_staged(await signals.track_change("staging the step", staging), self._output)
         return ExitCode.DONE
 
     async def plan(self) -> ExitCode:
-        """Show the plan for the staged steps, or the progress of the membership change if one is running."""
+        """Show what the prepared membership change would do, or the progress of a membership change that is running."""
         current = await self._fetch_plan_or_progress()
         if isinstance(current, ChangePlan):
             show_plan(current, self._output)
@@ -55,7 +55,7 @@ class ClusterActions:
         return ExitCode.DONE
 
     async def commit(self, plan_id: str | None) -> ExitCode:
-        """Start the staged membership change, unless a change is already running, and wait until it ends."""
+        """Start the prepared membership change, unless one is already running, and wait until it ends."""
         current = await self._fetch_plan_or_progress()
         if isinstance(current, ChangeProgress):
             return await self._resume_waiting(current)
@@ -76,7 +76,7 @@ class ClusterActions:
         return await self._wait_and_report(current.epoch + 1)
 
     async def progress(self, *, wait: bool) -> ExitCode:
-        """Show the running membership change, and with `wait` follow it to its end. Otherwise show the last change."""
+        """Show the running membership change, or the last one if none is running. With `wait`, wait for its end."""
         progress = await self._fetch_progress()
         if wait and is_in_progress(progress):
             return await self._resume_waiting(progress)
@@ -84,7 +84,7 @@ class ClusterActions:
         return ExitCode.DONE
 
     async def abort(self) -> ExitCode:
-        """Discard the staged steps, or roll back the running membership change and wait for the rollback to end."""
+        """Discard a prepared membership change, or roll back a running one and wait for the rollback to end."""
         before = await self._fetch_progress()
         after = await signals.track_change(
             "the abort", _retry_until_known(lambda: self._client.post(ABORT, ChangeProgress))
@@ -104,7 +104,10 @@ class ClusterActions:
         return ExitCode.DONE
 
     async def recover(self, *, accept_data_loss: bool, loss_id: str | None) -> ExitCode:
-        """Show what a recovery from a lost majority would lose. If the loss is accepted, recover and wait."""
+        """Show which data would be lost by recovering a cluster that has permanently lost its majority.
+
+        If the user has accepted that loss, start the recovery and wait for it to end.
+        """
         loss = await self._client.post(RECOVER, DataLoss)
         if not accept_data_loss:
             show_loss(loss, self._output)
@@ -123,7 +126,7 @@ class ClusterActions:
         return await self._client.get(PROGRESS, ChangeProgress)
 
     async def _fetch_plan_or_progress(self) -> ChangePlan | ChangeProgress:
-        """Return the progress of the running membership change, or the staged plan if no change is running."""
+        """Return the progress of the running membership change, or the plan for the prepared one if none is running."""
         # The progress is fetched first, because a node can report it without a majority. A plan needs a majority.
         if is_in_progress(before := await self._fetch_progress()):
             return before
@@ -141,9 +144,10 @@ class ClusterActions:
         await signals.track_change("the commit", commit)
 
     async def _send_commit(self, plan: ChangePlan, plan_id: str) -> None:
-        """Send the request that commits a plan. A retry is safe, because a plan id is valid for one epoch only.
+        """Send the request that starts a planned membership change.
 
-        An error is ignored if an earlier attempt or another operator has already started this very plan.
+        A retry is safe, because a plan's id is valid only for the version of the membership that the plan was made for.
+        An error is ignored if an earlier attempt or another operator has already started the same plan.
         """
         try:
             await self._client.post(COMMIT, ChangePlan, plan_id=plan_id)

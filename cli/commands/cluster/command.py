@@ -42,7 +42,7 @@ ZONE = _text_type("zone", lambda text: text and parse_name(text))
 
 
 class _OrderedGroup(click.Group):
-    """A command group whose help lists the subcommands in the order of their definition and use."""
+    """A command group whose help lists the subcommands in definition order, instead of alphabetically."""
 
     command_class = DashArgumentCommand
 
@@ -149,7 +149,7 @@ def balance() -> ExitCode:
 @cluster_command.command("plan")
 @common_options
 def plan() -> ExitCode:
-    """Show what the staged steps would do.
+    """Show what the staged membership change would do.
 
     The plan lists the data that would move, and says how many nodes can fail during the change. If a membership change
     is in progress, this command shows its progress instead.
@@ -161,7 +161,7 @@ def plan() -> ExitCode:
 @option("--plan", "plan_id", type=ID, help="Commit only if the plan still has this id, as printed by `plan`.")
 @common_options
 def commit(plan_id: str | None) -> ExitCode:
-    """Apply the staged steps and wait until all data has moved.
+    """Apply the staged membership change and wait for it to end.
 
     Ctrl-C stops waiting, but the membership change continues. If a change is already in progress, this command waits
     for that change instead.
@@ -183,7 +183,7 @@ def progress(*, no_wait: bool) -> ExitCode:
 @cluster_command.command("abort")
 @common_options
 def abort() -> ExitCode:
-    """Discard the staged steps, or roll back a running change.
+    """Discard a staged membership change, or undo a running one.
 
     This command waits until the previous membership is restored. A change cannot be aborted after all data has been
     copied and its last step has started.

@@ -21,7 +21,10 @@ def show_progress(progress: ChangeProgress, output: str | None) -> None:
 
 
 def show_staged(plan: ChangePlan, output: str | None) -> None:
-    """Print the staged steps. The text form omits the details of the plan, because more steps may follow."""
+    """Print the actions, such as joins and leaves, that are staged for the next membership change.
+
+    The text form omits the details of the plan, because the user may stage more actions.
+    """
     if not _print_if_json(plan, output):
         print(f"Staged: {', '.join(plan.steps) or 'nothing'}.")
         print("Run `kvstore cluster plan` to see what would move, and `kvstore cluster commit` to start.")
@@ -30,7 +33,7 @@ def show_staged(plan: ChangePlan, output: str | None) -> None:
 
 
 def show_plan(plan: ChangePlan, output: str | None) -> None:
-    """Print a plan in full: the members, the data transfers, the totals and any warnings."""
+    """Print the full plan of a membership change: the members, the data transfers, the totals and any warnings."""
     if _print_if_json(plan, output):
         return
     if not plan.steps:
@@ -69,7 +72,7 @@ def show_plan(plan: ChangePlan, output: str | None) -> None:
 
 
 def show_loss(loss: DataLoss, output: str | None) -> None:
-    """Print which members and which data a recovery from a lost majority gives up."""
+    """Print the members and the data that would be lost by recovering a cluster that has lost its majority."""
     if _print_if_json(loss, output):
         return
     fields = {

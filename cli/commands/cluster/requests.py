@@ -23,13 +23,22 @@ from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, Unavailable
 
 CHANGE_TIMEOUT_S = 20.0
-"""The timeout of a membership request. It exceeds the 15 s after which a node gives up, so the node's error arrives."""
+"""The timeout of a membership request.
+
+A node gives up after 15 s, so this leaves time for the node's own error to arrive.
+"""
 STRAGGLER_WAIT_S = 0.3
-"""How long to wait for the remaining cluster overviews after the first member has responded."""
+"""How long to wait for the other nodes' views of the cluster once the first member has responded."""
 SAMPLED_MEMBERS_MAX = 16
-"""How many random members are queried besides the endpoints. That finds an up-to-date node even in a large cluster."""
+"""How many random members, besides the configured endpoints, are asked for their view of the cluster.
+
+A sample of this size finds an up-to-date node even in a large cluster.
+"""
 TRIED_NODES_MAX = 3
-"""How many nodes one request is sent to at most. If the three most up-to-date nodes fail, the others would fail too."""
+"""The most nodes at which one membership request is tried.
+
+If the three most up-to-date nodes fail, the others would fail too.
+"""
 
 T = TypeVar("T")
 
@@ -41,11 +50,11 @@ class MembershipClient:
         self._nodes = nodes
         self._admin = AdminClient(nodes)
         self._newest: ClusterOverview | None = None
-        """The most up-to-date overview that any node has sent so far."""
+        """The most up-to-date view of the cluster's membership that any node has sent so far."""
         self._addresses: dict[str, str] = {}
         """For each node name, the configured endpoint at which the node responded, or else its advertised address."""
         self._overviews: dict[str, ClusterOverview] = {}
-        """The overviews that the last refresh received, by address."""
+        """Each node's view of the cluster from the latest round of queries, by the node's address."""
 
     async def get(self, path: str, response_type: type[T], timeout_s: float = CHANGE_TIMEOUT_S) -> T:
         """Send a GET request and return the decoded response. Raises KvstoreError or CommandFailed."""
@@ -59,7 +68,7 @@ class MembershipClient:
         return await self._send("POST", path, msgspec.json.encode(fields), response_type, CHANGE_TIMEOUT_S)
 
     async def all_have_reached(self, epoch: int) -> bool:
-        """Return whether every responding node that considers itself a member has reached `epoch`."""
+        """Return whether all responding members have reached `epoch`, a version number of the cluster's membership."""
         await self._refresh()
         return all(overview.epoch >= epoch for overview in self._overviews.values() if overview.is_member)
 
@@ -102,7 +111,7 @@ class MembershipClient:
         return sorted(set(self._addresses.values()) - set(self._nodes.endpoints))
 
     async def _refresh(self) -> list[NodeFailure]:
-        """Fetch and record the current overviews of the endpoints and of some other members. Return the failures."""
+        """Ask the configured endpoints and some other members for their view of the cluster. Return the failures."""
         advertised = self._advertised_addresses()
         sample = self._nodes.random.sample(advertised, min(len(advertised), SAMPLED_MEMBERS_MAX))
         addresses = [*self._nodes.endpoints, *sample]
@@ -128,7 +137,10 @@ class MembershipClient:
         return failures
 
     def _record(self, overviews: dict[str, ClusterOverview]) -> None:
-        """Store the overviews from a refresh. Raises CommandFailed if they come from members of different clusters."""
+        """Store each node's view of the cluster.
+
+        Raises CommandFailed if the nodes are members of different clusters.
+        """
         if not overviews:
             self._overviews = {}
             return
@@ -149,10 +161,16 @@ class MembershipClient:
         self._addresses = self._admin.member_endpoints(self._newest) | configured
 
     def _is_same_cluster(self, overview: ClusterOverview) -> bool:
-        """Return whether a node belongs to the cluster seen so far. Every node does until a cluster has been seen."""
+        """Return whether a node belongs to the same cluster as the nodes that responded earlier.
+
+        The result is True if no member of any cluster has responded yet.
+        """
         return self._newest is None or not self._newest.epoch or overview.cluster_id == self._newest.cluster_id
 
 
 def _recency(overview: ClusterOverview) -> tuple[int, bool, int]:
-    """Return a sort key that prefers the latest epoch, then a member, then the node that reaches the most peers."""
+    """Return a sort key that ranks nodes by how up to date their view of the cluster is.
+
+    The newest membership version ranks highest. Ties go to members, and then to the node that reaches the most peers.
+    """
     return overview.epoch, overview.is_member, sum(member.state == "alive" for member in overview.members)

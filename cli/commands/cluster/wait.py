@@ -21,16 +21,25 @@ from kvstore.errors import KvstoreError, NotAllowed
 POLL_INTERVAL_S = 0.3
 POLL_TIMEOUT_S = 6.0
 NO_PROGRESS_TIMEOUT_S = 120.0
-"""The command gives up if no node reports the progress for this long. That is enough time to restart all nodes."""
+"""The command stops waiting for a membership change if no node reports its progress for this long.
+
+That is enough time to restart all nodes.
+"""
 PROPAGATION_TIMEOUT_S = 3.0
-"""How long to wait until all reachable members know that the change has ended, so that the next command sees that."""
+"""How long to wait for all reachable members to learn that a membership change has ended.
+
+Without this wait, the user's next command could still see the old state.
+"""
 BLOCKER_DELAY_S = 1.0
-"""What a change is waiting for is printed only after this delay, because shorter waits are normal."""
+"""How long a membership change must be blocked before the reason is printed. Shorter waits are normal."""
 RESUME_ADVICE = "run `kvstore cluster progress` to follow it"
 
 
 async def wait_for_change(client: MembershipClient, change_number: int) -> ChangeProgress:
-    """Wait until a membership change ends, and return its final state. Raises CommandFailed if that stays unknown."""
+    """Wait until a membership change ends, and return its final state.
+
+    Raises CommandFailed if no node reports how the change ended.
+    """
     signals.set_change_status(
         f"the membership change continues in the background; {RESUME_ADVICE}, or `kvstore cluster abort` to roll it "
         "back while that is still possible"
@@ -82,7 +91,10 @@ async def _poll_until_ended(client: MembershipClient, change_number: int, displa
 
 
 async def _fetch_progress(client: MembershipClient, min_epoch: int) -> ChangeProgress | str:
-    """Return the progress from a node that has reached `min_epoch`, or a text that explains why there is none."""
+    """Return the progress of a membership change, or a text that explains why the progress is unavailable.
+
+    A report from a node whose membership version is older than `min_epoch` does not count.
+    """
     try:
         progress = await client.get(PROGRESS, ChangeProgress, POLL_TIMEOUT_S)
     except NotAllowed as error:
@@ -96,7 +108,7 @@ async def _fetch_progress(client: MembershipClient, min_epoch: int) -> ChangePro
 
 
 class _BlockerPrinter:
-    """Prints what a membership change is waiting for, once each time that a reason appears."""
+    """Prints why a membership change is blocked, without repeating a reason while it still applies."""
 
     def __init__(self, display: ProgressDisplay) -> None:
         self._display = display

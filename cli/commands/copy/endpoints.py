@@ -38,12 +38,15 @@ class CopyLocation:
 
     @property
     def is_local(self) -> bool:
-        """Return whether the location is a path on this machine."""
+        """Return whether this source or target of a copy is a path on this machine."""
         return self.kind in ("file", "backup")
 
     @property
     def identifiers(self) -> list[str]:
-        """Return the strings that identify the location: its path, or its sorted hosts without passwords."""
+        """Return the strings that identify a copy's source or target.
+
+        These are its path, or its sorted hosts without passwords.
+        """
         if self.is_local:
             return [self.address]
         return sorted(re.findall(r"[^,\s\"'/]+", re.sub(r"[^,\s]*(@|://)", "", self.address.lower())))
@@ -55,7 +58,10 @@ class CopyLocation:
         return self.kind == other.kind and not set(self.identifiers).isdisjoint(other.identifiers)
 
     def create_store(self) -> Store:
-        """Return an unopened Store for a location that is not a backup. Raises ValueError for an invalid address."""
+        """Return an unopened Store for a copy's source or target, which must not be a backup.
+
+        Raises ValueError for an invalid address.
+        """
         if self.is_local:
             return FileStore(self.address)
         return store_for_address(self.address, self.credentials, routing=False, idempotent=False)

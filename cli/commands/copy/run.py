@@ -63,7 +63,7 @@ class CopyJob:
             try:
                 signals.run(self._run())
             except KvstoreError as error:
-                raise _command_error(error, signals.change_status(), "A request failed: ") from None
+                raise _command_error(error, signals.change_status(), "A request failed during the copy: ") from None
             except OSError as error:
                 if not signals.change_status():
                     raise
@@ -105,7 +105,9 @@ class CopyJob:
                 await endpoint.store.open()
                 await endpoint.sample_keys()
         except KvstoreError as error:
-            raise _command_error(error, _credentials_advice(error, location.role), f"{location.role}: ") from None
+            raise _command_error(
+                error, _credentials_advice(error, location.role), f"Cannot open {location.role}: "
+            ) from None
         return endpoint
 
     async def _copy_to_backup(self, source: StoreEndpoint | BackupSource, path: Path) -> None:
@@ -135,7 +137,10 @@ class CopyJob:
         report.checked = backup.trailer.keys
 
     async def _copy_to_store(self, source: StoreEndpoint | BackupSource, target: StoreEndpoint) -> None:
-        """Copy keys into a cluster, engine or file, and delete the checkpoint if the copy is complete."""
+        """Copy keys into a cluster, engine or file.
+
+        If the copy is complete, delete the checkpoint file that is kept for resuming it.
+        """
         if isinstance(source, StoreEndpoint) and self.source.kind == self.target.kind != "file":
             with suppress(
                 *PROBE_REJECTIONS
@@ -155,7 +160,10 @@ class CopyJob:
                 signals.set_change_status(COMPLETE_STATUS)
 
     def _open_checkpoint(self) -> CopyCheckpoint:
-        """Open the checkpoint file of this copy. If that fails, warn and use a checkpoint that is not persistent."""
+        """Open the file that records the copied keys, so that an interrupted copy can be resumed.
+
+        If that fails, print a warning and use a temporary file.
+        """
         try:
             # These arguments are hashed into the file's name. Changing them would orphan existing checkpoints.
             return CopyCheckpoint(*self.source.identifiers, "to", *self.target.identifiers, self.prefix)
@@ -169,7 +177,10 @@ class CopyJob:
             return CopyCheckpoint()
 
     async def _follow(self, follower: Follower) -> None:
-        """Copy changes until a signal arrives. The first signal finishes the copy cleanly, and the second aborts it."""
+        """Keep copying changed keys until a signal arrives.
+
+        The first signal finishes the copy cleanly, and the second aborts it.
+        """
         running = asyncio.ensure_future(follower.run())
         with suppress(asyncio.CancelledError):
             await asyncio.wait([running])

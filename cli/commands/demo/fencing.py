@@ -17,7 +17,10 @@ from kvstore.tools.local.node_process import NodePlan, NodeProcess
 LOCK = "report"
 KEY = "report"
 TTL_S = 2.0
-"""The lease of the paused holder. It is short because the demo has to wait for it to expire."""
+"""The lease time of the lock that the demo's paused process holds.
+
+It is short because the demo has to wait for the lease to expire.
+"""
 TAKEOVER_TIMEOUT_S = 30.0
 """How long the second client waits for the lock. It allows for a busy machine."""
 
@@ -41,7 +44,10 @@ async def fence_paused_holder(cluster: DemoCluster, narrator: Narrator) -> None:
 
 
 async def _take_over_lock(cluster: DemoCluster, narrator: Narrator, holder: NodeProcess) -> None:
-    """Acquire the lock as "process B" and write the key, and then resume process A and check that its write fails."""
+    """Acquire the expired lock of the demo's paused process, and write the key that the lock protects.
+
+    Then resume the paused process, and check that its late write is rejected.
+    """
 
     async def event_in_state(name: str, stopped: bool) -> dict[str, Any] | None:
         return _find_event(holder, name) if _is_stopped(holder) is stopped else None
@@ -103,7 +109,7 @@ def _is_stopped(holder: NodeProcess) -> bool:
 
 
 def _describe_write(event: dict[str, Any]) -> str:
-    """Describe the outcome of the paused holder's write, given the event that the holder printed."""
+    """Describe the outcome of the late write by the demo's paused lock holder, given the JSON event that it printed."""
     if event.get("status") is None:
         return f"accepted as version {event.get('version')}"
     return (

@@ -37,7 +37,7 @@ CLAIMS = {
     "fenced": "When the paused process resumes, the store rejects its write",
     "kept": "The value that the new lock holder wrote is unchanged",
 }
-"""The claims that the demo checks, by the name under which they appear in the JSON output."""
+"""The guarantees that `kvstore demo` checks, by the name under which they appear in the JSON output."""
 
 COLUMNS_MAX = 100
 """The maximum width of the demo's output, because longer lines are hard to read."""
@@ -55,7 +55,7 @@ Result = TypeVar("Result")
 
 @dataclass
 class ClaimResult:
-    """The result of checking one of the demo's claims."""
+    """The result of checking one of the guarantees that `kvstore demo` demonstrates."""
 
     passed: bool | None = None
     """Whether the check passed, or None if the demo has not reached the check."""
@@ -64,7 +64,7 @@ class ClaimResult:
 
     @property
     def label(self) -> str:
-        """Return the status word that is printed before the claim."""
+        """Return the status word that the demo prints before a checked guarantee."""
         return {True: "ok", False: "FAILED", None: "not reached"}[self.passed]
 
 
@@ -98,7 +98,10 @@ class Narrator:
         self._print(self._wrapped(text, "   "))
 
     def record(self, claim: str, passed: bool, evidence: str) -> None:
-        """Record and print the result of checking a claim. A claim that has failed once stays failed."""
+        """Record and print the result of checking one guarantee in the demo.
+
+        A check that has failed once stays failed.
+        """
         result = self._results[claim]
         if result.passed is not False:
             result.passed = passed
@@ -108,11 +111,14 @@ class Narrator:
 
     @property
     def unconfirmed(self) -> list[str]:
-        """Return the names of the claims that failed or were never checked."""
+        """Return the names of the guarantees whose check in the demo failed or never ran."""
         return [claim for claim, result in self._results.items() if result.passed is not True]
 
     def print_summary(self, as_json: bool = False) -> ExitCode:
-        """Print the result of every claim as text or JSON, and return exit code 0 if all passed and 9 otherwise."""
+        """Print the result of each of the demo's checks as text or JSON.
+
+        Return exit code 0 if all passed, and 9 otherwise.
+        """
         unconfirmed = self.unconfirmed
         if as_json:
             claims = [
@@ -155,7 +161,7 @@ async def poll_until(
 ) -> Result:
     """Call `probe` repeatedly until it returns something other than None, and return that result.
 
-    Raises DemoAborted after `timeout_s` seconds. `description` completes the message "... waiting for".
+    Raises DemoAborted after `timeout_s` seconds. `description` names what is awaited, for that error's message.
     """
     deadline = time.monotonic() + timeout_s
     while (result := await probe()) is None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 CANDIDATES = ("anna", "ben", "chloe")
 """The candidates in the demo's vote, one for each node."""
 RETRY_DELAY_S = 0.02
-"""The delay after a failed write, so that the counter loop does not spin while no node is reachable."""
+"""The pause after a failed write, so that the demo's background writer does not spin while no node is reachable."""
 WRITE_COUNT = 25
 """The number of acknowledged writes to wait for before a node is killed, and again afterwards."""
 RECOVERY_TIMEOUT_S = 30.0
@@ -29,7 +29,10 @@ RECOVERY_TIMEOUT_S = 30.0
 NO_MAJORITY_TIMEOUT_S = 2.0
 """The timeout of a strong write that is expected to fail. It is short so that the demo does not stall."""
 SURVIVOR_VALUE = "from the surviving node"
-"""The value that the last running node accepts in an eventual write, and that must later reach all replicas."""
+"""The value that the demo writes with eventual consistency while only one node is running.
+
+The value must later reach all replicas.
+"""
 
 
 async def start_cluster(cluster: DemoCluster, narrator: Narrator) -> None:
@@ -168,7 +171,10 @@ class CounterWriter:
         return True if len(self.acknowledged) >= count else None
 
     def is_valid_final_value(self, number: int) -> bool:
-        """Return whether a final strong read may return `number`: the last acknowledged write or an unknown one."""
+        """Return whether a strong read may return `number` after the demo's writes have stopped.
+
+        The number must come from the last acknowledged write, or from a write whose outcome is unknown.
+        """
         return number in self.acknowledged[-1:] or number in self.unknown
 
     async def _write_loop(self) -> None:
@@ -188,7 +194,10 @@ class CounterWriter:
 
 
 async def kill_primary(cluster: DemoCluster, narrator: Narrator) -> str:
-    """Kill a key's primary during strong writes, check that no write is lost, and return the killed node's name."""
+    """Kill the primary replica of a key during strong writes, and check that no write is lost.
+
+    Return the name of the killed node.
+    """
     narrator.begin_step("A node crashes")
     primary = str((await cluster.nodes.get_json(PLACEMENT, {"key": CounterWriter.KEY}))["primary"])
     narrator.explain(

@@ -57,7 +57,10 @@ def _parent_directories(paths: Iterable[str]) -> set[str]:
 
 
 def _is_safe_path(key: str) -> bool:
-    """Return whether a key is a normalised relative path that stays outside the metadata directory."""
+    """Return whether a key can serve as a file path in an export.
+
+    The key must be a normalised relative path outside the `.kvstore-export` directory.
+    """
     return not any(part in ("", ".", "..") or part.casefold() == METADATA_DIRECTORY for part in key.split("/"))
 
 
@@ -69,7 +72,7 @@ class TargetDirectory:
         self._root_fd = -1
         self._lock = RLock()
         self._files: set[str] = set()
-        """The relative paths of all existing entries that are not directories."""
+        """The relative paths of everything in the export directory except its subdirectories."""
         self._directories: set[str] = set()
         self._unrelated_files: set[str] = set()
         """The regular files that existed before the export and that no exported key has been matched to so far."""
@@ -77,7 +80,8 @@ class TargetDirectory:
         self._records: dict[str, ManifestRecord] = {}
         self._had_manifest = False
         self._manifest_fd = -1
-        """The manifest, opened for appending, or -1 if no record has changed yet."""
+        """The descriptor of the export's manifest file, opened for appending, or -1 if nothing has been appended yet.
+        """
 
     def __enter__(self) -> TargetDirectory:
         """Create, lock and scan the directory. Raises CommandFailed if it is not writable or is already locked."""
@@ -119,11 +123,15 @@ class TargetDirectory:
             self._manifest_fd = -1
 
     def reserve_directories(self, keys: Iterable[str]) -> None:
-        """Reserve the directories that the keys need. If both `a` and `a/b` are keys, `a` gets a fallback path."""
+        """Reserve the paths that the exported keys need as directories.
+
+        If both `a` and `a/b` are keys, `a` must be a directory, so the value of the key `a` is written under a
+        generated file name.
+        """
         self._reserved_directories = _parent_directories(key for key in keys if _is_safe_path(key))
 
     def store(self, key: str, stored: StoredValue) -> bool:
-        """Write a key's file and manifest record, and return False if both were already up to date.
+        """Export one key: write its file and its line in the manifest. Return False if both were already up to date.
 
         Several threads may call this method at the same time for different keys. Raises OSError if the write fails.
         """
@@ -141,7 +149,10 @@ class TargetDirectory:
         return error.errno in DISK_ERRORS or not os.access(self.path, os.W_OK | os.X_OK)
 
     def unrelated_keys(self) -> list[str]:
-        """Return the keys under which an import would store the existing files that are not part of this export."""
+        """Find the files in the export directory that this export did not produce.
+
+        Return the keys that they would become if the directory were imported.
+        """
         now = datetime.now(UTC)
         keys = []
         for path in sorted(self._unrelated_files):
@@ -199,15 +210,18 @@ class TargetDirectory:
             self._require_name_preserved(name)
         with self._temporary_file(record.file, value) as (metadata_fd, temporary_name), self._lock:
             if is_new and _name_exists(directory_fd, name):
-                raise FileExistsError(errno.EEXIST, "the name refers to another existing file")
+                raise FileExistsError(
+                    errno.EEXIST, "the file system treats this file name as the name of another existing file"
+                )
             self._append_record(record)
             os.replace(temporary_name, name, src_dir_fd=metadata_fd, dst_dir_fd=directory_fd)
 
     @contextmanager
     def _temporary_file(self, path: str, value: bytes) -> Iterator[tuple[int, str]]:
-        """Write a temporary file in the metadata directory, and yield the directory's descriptor and the file's name.
+        """Write a value to a temporary file in `.kvstore-export`.
 
-        The caller renames the file to `path`. If an exception occurs first, the file is deleted.
+        Yield that directory's descriptor and the file's name. The caller renames the file to `path`. If an exception
+        occurs first, the file is deleted.
         """
         name = TEMPORARY_PREFIX + hashlib.blake2b(path.encode(), digest_size=8).hexdigest()
         with self._open_directory([METADATA_DIRECTORY]) as metadata_fd:
@@ -224,9 +238,9 @@ class TargetDirectory:
                 raise
 
     def _require_name_preserved(self, name: str) -> None:
-        """Raise OSError if the file system would store a new name with a different spelling."""
+        """Raise OSError if the file system would alter a new file's name, for example by normalising its Unicode."""
         if not _PORTABLE_NAME.fullmatch(name) and not self._preserves_all_names and not self._preserves_name(name):
-            raise OSError(errno.EILSEQ, "the file system would change this name")
+            raise OSError(errno.EILSEQ, "the file system cannot store this file name unchanged")
 
     @cached_property
     def _preserves_all_names(self) -> bool:
@@ -265,7 +279,10 @@ class TargetDirectory:
             os.replace(temporary_name, MANIFEST_NAME, src_dir_fd=metadata_fd, dst_dir_fd=metadata_fd)
 
     def _compact_manifest(self) -> None:
-        """Rewrite the manifest with one sorted line per existing file that needs one, or delete it if none does."""
+        """Rewrite the export's manifest file in sorted order, without duplicate or obsolete lines.
+
+        If no exported file needs a line, the manifest is deleted.
+        """
         path = self.path / MANIFEST_PATH
         records = [
             record

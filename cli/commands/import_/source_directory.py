@@ -3,7 +3,8 @@
 An import never modifies the directory. It reports symbolic links and special files instead of reading them, because a
 link may lead outside the directory or form a cycle, and opening a pipe could block forever.
 
-An export's manifest applies whether the exported directory is the imported directory, lies inside it, or contains it.
+`kvstore export` leaves a manifest file with the original keys, content types and expiry times. An import uses that
+manifest even if it reads only a subdirectory of the export, or a directory that contains the export.
 """
 
 from __future__ import annotations
@@ -100,7 +101,10 @@ def _assign_key(
 
 
 def _records_from_enclosing_export(directory: Path) -> dict[str, ManifestRecord]:
-    """If a directory lies inside an export, return that export's manifest records for it, by relative path."""
+    """Return the saved metadata for a directory's files, if the directory is part of a larger `kvstore export`.
+
+    The metadata comes from that export's manifest file, and is returned by relative path.
+    """
     resolved = directory.resolve()
     for ancestor in resolved.parents:
         records = read_manifest(ancestor)
@@ -111,7 +115,10 @@ def _records_from_enclosing_export(directory: Path) -> dict[str, ManifestRecord]
 
 
 def _prefix_records(subpath: str, records: Iterable[ManifestRecord]) -> dict[str, ManifestRecord]:
-    """Prepend `subpath` (empty or ending in a slash) to the paths and keys in the manifest of a nested export."""
+    """Adjust the manifest of an export that lies in a subdirectory of the imported directory.
+
+    `subpath`, which is empty or ends in a slash, is prepended to each path and key.
+    """
     return {
         subpath + record.file: msgspec.structs.replace(
             record, file=subpath + record.file, key=None if record.key is None else subpath + record.key

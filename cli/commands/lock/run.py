@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 GRACE_S = 2.0
 """The time between SIGTERM and SIGKILL for a command whose lock is being lost."""
 GRACE_FRACTION_MAX = 1 / 3
-"""The largest fraction of the lease that the grace period may take, so that a short lease can still be renewed."""
+"""The largest fraction of a lock's lease that is reserved for stopping the user's command before the lease ends.
+
+The limit leaves time to renew a short lease.
+"""
 
 _LOCK_RUN_FLAGS = ("--ttl", "--wait", "--owner", "--permits")
 """The options of `lock run` whose environment variables the user's command must not inherit."""
@@ -106,7 +109,10 @@ class LockRun:
         self._process: CommandProcess | None = None
         self._has_command_exited = False
         self._acquiring_task: asyncio.Task[object] | None = None
-        """The task that waits for the lock, which a signal cancels. It is None once the command is being started."""
+        """The task that waits for the lock, and that a signal such as Ctrl-C cancels.
+
+        It is None once the user's command is being started.
+        """
         self._pending_signals: list[signal.Signals] = []
         """The signals that arrived while the command was being started. They are forwarded as soon as it runs."""
         self.interrupted_by: signal.Signals | None = None

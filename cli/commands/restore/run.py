@@ -21,7 +21,7 @@ UNFINISHED_STATUS = (
     "the cluster may have only a part of the backup, and rejects requests for data until the restore is finished; "
     "run the same command again, or keep the partial data with `kvstore restore --accept-partial`"
 )
-"""The clause that tells the user the cluster's state if the restore is interrupted after it has begun to write."""
+"""The text that tells the user the cluster's state if a restore is interrupted after it has begun to write."""
 
 
 def restore_from(options: CliOptions, files: Sequence[Path]) -> None:

@@ -36,7 +36,7 @@ def top_command(options: CliOptions, once: bool, interval: float) -> None:
     from kvstore.cli.commands.top.screen import show_live  # noqa: PLC0415 - `--help` must not load rich
 
     if interval < INTERVAL_S_MIN:
-        raise click.BadParameter(f"it must be at least {INTERVAL_S_MIN}s", param_hint="--interval")
+        raise click.BadParameter(f"the refresh interval must be at least {INTERVAL_S_MIN}s", param_hint="--interval")
     has_screen = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     if has_screen and not once and options.output != "json":
         with_nodes(options, lambda nodes: show_live(StatsSource(nodes), interval))

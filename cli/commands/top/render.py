@@ -14,7 +14,7 @@ from kvstore.cli.common.table import Row, table_lines, table_width
 from kvstore.cluster.model.stats import LatencyStats, TrafficStats
 
 BAR_CELLS = 12
-"""The width of the longest bar in the table of requests."""
+"""The width, in terminal cells, of the longest bar in the request table of `kvstore top`."""
 COLUMNS_MIN = 4
 """A table keeps at least this many columns, however narrow the terminal is."""
 _TRAFFIC_COLUMNS = ("req/s", "errors", "p50", "p99")
@@ -46,7 +46,10 @@ def render_report(report: StatsReport, width: int) -> Text:
 
 
 def _findings(report: StatsReport) -> Iterator[tuple[str, str]]:
-    """Yield a sentence and its text style for each slow, unhealthy or missing member, or an all-clear."""
+    """Yield a warning and its text style for each slow, unhealthy or missing member.
+
+    If there is no such member, yield a sentence that says so.
+    """
     for slow in report.slow:
         yield f"{slow.detail} {slow.advice}", "bold red"
     for member in report.members:

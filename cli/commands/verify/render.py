@@ -30,15 +30,18 @@ EXIT_CODES = {
     Verdict.UNDECIDED: ExitCode.UNEXPECTED,
 }
 QUICK_S = 1.0
-"""A check that finishes within this time shows no progress display."""
+"""A consistency check that finishes within this time shows no progress display."""
 FINDINGS_SHOWN = 5
-"""The most findings that the text output explains. The JSON output has all findings."""
+"""The most consistency violations that the text output explains. The JSON output has all of them."""
 KEYS_NAMED = 5
-"""The most keys that the text output lists for omitted findings or for undecided keys."""
+"""The most keys that `kvstore verify` names when it lists further violations or keys that it could not decide."""
 
 
 def check_with_progress(history: History, *, initial: Any = None, time_limit_s: float = 300.0) -> CheckResult:
-    """Check a history, and show progress on stderr if that is slow. Keys not checked within the limit are undecided."""
+    """Check a history for consistency violations, and show progress on stderr if that is slow.
+
+    Keys that are not checked within the time limit are reported as undecided.
+    """
     began = time.monotonic()
     budget = SearchBudget(is_expired=lambda: time.monotonic() - began > time_limit_s)
     with ProgressDisplay(quiet_s=QUICK_S) as progress:
@@ -133,7 +136,7 @@ def _text_lines(result: CheckResult) -> list[str]:
 
 
 def _finding_lines(finding: Finding) -> Iterator[str]:
-    """Yield the text output for one finding: its message, and a table of the operations that demonstrate it."""
+    """Yield the text output for one consistency violation: its message, and a table of the operations involved."""
     from kvstore.cli.common.table import table_lines  # noqa: PLC0415 - `verify --help` and most verdicts need no table
 
     yield f"{finding.check}, {finding.key!r}: {finding.message}"
@@ -153,7 +156,10 @@ def _list_keys(keys: Sequence[str]) -> str:
 
 
 def _write_timeline(result: CheckResult, history: History, timeline: Path | None = None) -> Path | None:
-    """Write the timeline page and return its path. Return None if there are no findings or the write fails."""
+    """Write an HTML timeline of the violations and return its path.
+
+    Return None if there are none or the write fails.
+    """
     if not result.findings:
         return None
     try:

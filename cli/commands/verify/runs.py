@@ -43,7 +43,10 @@ from kvstore.values import Get
 NEEDS_REPLICAS = "convergence"
 """The workload that compares replicas, and so needs kvstore nodes with at least two replicas per key."""
 Survey = tuple[dict[str, str], dict[str, str]]
-"""The result of probing a store: its members' addresses by name, and the reason for each skipped workload."""
+"""What `kvstore verify` learns about a store before testing it.
+
+The items are the members' addresses by name, and the reason for each workload that must be skipped.
+"""
 
 
 def run_and_check(
@@ -66,7 +69,7 @@ def run_and_check(
     try:
         kinds = [] if endpoints is not None else parse_fault_kinds(faults)
     except ValueError as error:
-        raise CommandFailed(f"--faults: {error}", ExitCode.USAGE) from None
+        raise CommandFailed(f"Invalid value for --faults: {error}", ExitCode.USAGE) from None
     run_id = secrets.token_hex(4)
     plan = RunPlan(
         _create_run_directory(data, run_id),
@@ -97,7 +100,7 @@ def run_and_check(
 
 
 def _create_run_directory(data: Path | None, run_id: str) -> Path:
-    """Create the directory for the run's files, either under `data` or as a new temporary directory."""
+    """Create the directory for a verification run's files, either under `data` or as a new temporary directory."""
     try:
         if data is None:
             return Path(tempfile.mkdtemp(prefix="kvstore-verify-"))
@@ -167,7 +170,10 @@ async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[st
 
 
 def _require_permissions(plan: RunPlan, allowed: Iterable[str]) -> None:
-    """Raise CommandFailed if the token lacks a permission. A history of denied requests would be valid but useless."""
+    """Raise CommandFailed if the access token lacks a permission that the test workloads need.
+
+    A test in which every request is denied would find no violation, but would prove nothing.
+    """
     rights = PermissionSet(map(PermissionGrant.parse, allowed))
     needed = [Permission.READ, Permission.WRITE, *([Permission.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
     if missing := [f"{right}:verify/" for right in needed if not rights.allows(right, plan.prefix.encode())]:
@@ -192,7 +198,7 @@ async def _run_on_local_cluster(plan: RunPlan, progress: RunProgress) -> RunResu
 
 
 def _check_and_report(plan: RunPlan, result: RunResult, output: str | None) -> ExitCode:
-    """Check a run's history, print the result and the run's statistics, and return the exit code."""
+    """Check the operations that a verification run recorded, print the result, and return the exit code."""
     history = History(result.history, str(plan.history_path))
     note(f"kvstore verify: checking {len(history):,} operations")
     check_result = check_with_progress(history)
@@ -230,7 +236,7 @@ def _check_and_report(plan: RunPlan, result: RunResult, output: str | None) -> E
 
 
 def _exit_status(verdict: Verdict, result: RunResult) -> tuple[ExitCode, str]:
-    """Return the exit code of a run and a one-line summary that explains it."""
+    """Return the exit code of `kvstore verify` and a one-line summary that explains it."""
     if verdict is Verdict.VIOLATED:
         return ExitCode.VIOLATION, "VIOLATED: the history breaks a consistency guarantee"
     if result.liveness_failures:

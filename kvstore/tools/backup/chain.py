@@ -18,18 +18,22 @@ from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup.file import PARTIAL_SUFFIX, SUFFIX, Backup, BackupError
 
 LENGTH_MAX = 100
-"""The maximum number of backups in a chain. The length is limited because all files of a chain are open at once."""
+"""The most files in a chain of one full backup and its incremental backups.
+
+The length is limited because all files of a chain are open at once.
+"""
 _KEY = attrgetter("key")
 
 
 def load_chain(paths: Sequence[Path]) -> list[Backup]:
-    """Return the newest of the named backups together with all its bases, starting with the full backup.
+    """Return the newest of the named backups and all the earlier backups that it builds on, oldest first.
 
-    A directory in `paths` stands for its newest backup. A base is searched for among the named files, then in their
-    directories, and finally at the path that was recorded when the incremental backup was made.
+    A directory in `paths` stands for its newest backup. The base of an incremental backup is searched for among the
+    named files, then in their directories, and finally at the path that the base had when the incremental backup was
+    made.
 
     Raises:
-        BackupError: A base is missing, a file is corrupt, or a named backup does not belong to the chain.
+        BackupError: A base is missing, a file is corrupt, or the newest backup does not build on another named backup.
         OSError: A file cannot be read.
     """
     named = [_newest_in(path) if path.is_dir() else Backup(path) for path in paths]
@@ -87,7 +91,7 @@ def find_backups(paths: Iterable[Path]) -> list[Backup]:
 
 
 def chain_entries(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
-    """Yield, in key order, the entries that existed when the last backup of the chain was taken.
+    """Merge a full backup with its incremental backups, and yield the resulting key-value entries in key order.
 
     Raises BackupError or OSError if a file is corrupt or cannot be read.
     """
@@ -99,9 +103,9 @@ def chain_entries(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
 async def differences(
     before: Iterator[SnapshotEntry], now: AsyncIterator[SnapshotEntry]
 ) -> AsyncIterator[SnapshotEntry]:
-    """Yield the entries that turn `before` into `now`. Both inputs and the output are in key order.
+    """Yield the key-value entries that an incremental backup needs in order to turn `before` into `now`.
 
-    A deleted key is yielded as an entry that has only a key.
+    Both inputs and the output are in key order. A deleted key is yielded as an entry without a value.
     """
     old = next(before, None)
     async for entry in now:

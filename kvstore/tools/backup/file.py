@@ -31,11 +31,14 @@ MAGIC = MAGIC_PREFIX + b"1\n"
 SUFFIX = ".kvbackup"
 PARTIAL_SUFFIX = ".partial"
 FRAME_BYTES = 1 << 20
-"""The target size of a frame before compression. A frame ends with the entry that takes it over this size."""
+"""The target size, before compression, of one checksummed block (frame) of a backup file.
+
+A block ends with the key that takes it over this size.
+"""
 FRAME_BYTES_MAX = 64 << 20
-"""The most bytes that a reader reads or decompresses for one frame, so that a corrupt file cannot exhaust memory."""
+"""The most bytes to read or decompress for one block of a backup, so that a corrupt file cannot exhaust memory."""
 ENTRY_BYTES = 64
-"""The estimated size of an entry's metadata, which is added to the sizes of its key and value."""
+"""The estimated size of one key's metadata in a backup, in addition to the key and the value themselves."""
 _LOCKS = state.lock_key("")
 
 OnProgress = Callable[[float], None]
@@ -51,7 +54,7 @@ class CorruptBackup(BackupError):
 
 
 class BackupHeader(Struct, frozen=True, tag="head"):
-    """The first frame of a backup file, which identifies the backup and its base."""
+    """The first block of a backup file, which identifies the backup and any earlier backup that it builds on."""
 
     name: str
     """The randomly generated id of the backup."""
@@ -65,21 +68,21 @@ class BackupHeader(Struct, frozen=True, tag="head"):
 
 
 class BackupTrailer(Struct, tag="tail"):
-    """The last frame of a backup file, which summarises the entries."""
+    """The last block of a backup file, which holds totals such as the number of keys and the highest version."""
 
     keys: int = 0
     deleted: int = 0
     version: int = 0
-    """The highest version of any entry."""
+    """The highest version of any key in the backup."""
     fence: int = 0
-    """The highest fencing token in any entry."""
+    """The highest fencing token that any key or lock in the backup has."""
     value_bytes: int = 0
     """The size of the largest value."""
     omitted: tuple[str, ...] = field(default=(), name="lacks")
     """A description of each kind of data that was left out of the backup."""
 
     def count(self, entry: SnapshotEntry) -> None:
-        """Update the counts and maxima with one more entry."""
+        """Update the backup's totals and maximum values to include one more key."""
         self.version = max(self.version, entry.version)
         if entry.fences:
             self.fence = max(self.fence, *entry.fences.values())
@@ -99,12 +102,12 @@ _decode = msgpack.Decoder(Frame).decode
 
 
 def entry_size(entry: SnapshotEntry) -> int:
-    """Return the approximate size of an entry in bytes, before compression."""
+    """Return the approximate number of bytes that a key and its value take up in a backup, before compression."""
     return ENTRY_BYTES + len(entry.key) + len(entry.value or b"") + sum(map(len, entry.fences or ()))
 
 
 def omitted_by_prefix(prefix: str) -> tuple[str, ...]:
-    """Return the value of BackupTrailer.omitted for a backup that holds only the keys under `prefix`."""
+    """Return the note, stored in a backup's trailer, that says that the backup has only the keys under `prefix`."""
     return (f"all but the keys that begin with {prefix!r}",) if prefix else ()
 
 
@@ -164,7 +167,7 @@ class BackupWriter:
         self._partial.unlink(missing_ok=True)
 
     def add(self, entry: SnapshotEntry) -> None:
-        """Append an entry. Its key must sort after all earlier keys, in byte order."""
+        """Append a key and its value to the backup. The key must sort after all earlier keys, in byte order."""
         self._entries.append(entry)
         self.trailer.count(entry)
         self._bytes += entry_size(entry)
@@ -208,7 +211,7 @@ class Backup:
             raise self._corrupt("the file is truncated")
         self.header = header
         self.trailer = BackupTrailer()
-        """The summary of the backup. It is empty until all entries have been read."""
+        """The backup's totals, such as its number of keys. They are empty until the whole file has been read."""
 
     def check(self, on_progress: OnProgress) -> None:
         """Read the whole file to verify its checksums and to load its trailer."""
@@ -216,7 +219,10 @@ class Backup:
             pass
 
     def entries(self, on_progress: OnProgress = lambda share: None) -> Iterator[SnapshotEntry]:
-        """Yield all entries in key order, and verify each frame before its entries are yielded."""
+        """Yield the backup's key-value entries in key order.
+
+        Each block's checksum is verified before the block is used.
+        """
         last = b""
         for frame, end in self._frames():
             on_progress(end / self.size)
@@ -229,7 +235,7 @@ class Backup:
                 raise BackupError(f"The backup {self.path} was replaced while it was being read. Try again")
             for entry in frame if isinstance(frame, list) else ():
                 if entry.key <= last:
-                    raise self._corrupt("the keys are out of order")
+                    raise self._corrupt("the keys are out of order in the backup file")
                 last = entry.key
                 yield entry
         raise self._corrupt("the file is truncated")

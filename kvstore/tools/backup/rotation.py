@@ -26,9 +26,9 @@ def file_name(moment_ms: int) -> str:
 
 @contextmanager
 def lock_directory(directory: Path) -> Iterator[None]:
-    """Create the backup directory, wait for an exclusive lock on it, and delete the files of killed writers.
+    """Create the backup directory, wait for an exclusive lock on it, and delete unfinished backup files.
 
-    Raises OSError if the directory cannot be created or opened.
+    Such files remain when a backup process is killed. Raises OSError if the directory cannot be created or opened.
     """
     directory.mkdir(0o700, parents=True, exist_ok=True)
     if not IS_POSIX:  # Windows cannot lock a directory, so an unfinished file may belong to a running backup
@@ -47,8 +47,9 @@ def lock_directory(directory: Path) -> Iterator[None]:
 def can_build_on(directory: Path, keep: int) -> bool:
     """Return True if the next backup in the directory can be incremental.
 
-    The newest chain must be intact and shorter than `keep`, because a chain that grows for ever could never be deleted.
-    Raises OSError if a file cannot be read.
+    The newest backup and the backups that it builds on must be intact, and there must be fewer than `keep` of them.
+    Otherwise that chain would grow forever, and none of its files could be deleted. Raises OSError if a file cannot be
+    read.
     """
     try:
         for link in (chain := load_chain([directory])):

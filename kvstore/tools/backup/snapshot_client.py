@@ -25,7 +25,10 @@ from kvstore.tools.backup.file import FRAME_BYTES, Backup, OnProgress, entry_siz
 BEGIN_TIMEOUT_S = 10.0
 """How long to retry the request that starts a snapshot or a restore."""
 STEP_TIMEOUT_S = 60.0
-"""How long to retry each later request. This is long enough for a node to restart, so that progress is not lost."""
+"""How long to retry a request in the middle of a snapshot download or a restore.
+
+This is long enough for a node to restart, so that progress is not lost.
+"""
 DELETE_TIMEOUT_S = 2.0
 """How long to retry the request that deletes a snapshot. A failure of that request is ignored."""
 CONCURRENT_PARTS = 3
@@ -72,10 +75,11 @@ class SnapshotDownload:
 
 
 async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[Sequence[SnapshotEntry]], None]) -> None:
-    """Write the entries of a backup chain into a cluster. Backup.check() must have been called on each backup.
+    """Write the keys of a full backup and its incremental backups into a cluster.
 
-    `on_written` is called with no entries when the cluster has accepted the restore, and then with each part that was
-    written. Raises KvstoreError, BackupError or OSError.
+    Backup.check() must have been called on each backup. `on_written` is called once with an empty list when the cluster
+    has accepted the restore, and then with each batch of entries that was written. Raises KvstoreError, BackupError or
+    OSError.
     """
     maxima = [(backup.trailer.version, backup.trailer.fence, backup.trailer.value_bytes) for backup in chain]
     version, fence, value_bytes = map(max, zip(*maxima, strict=True))

@@ -22,7 +22,7 @@ from kvstore.tools.copy.report import CopyReport
 
 
 class BackupSource:
-    """Lists the keys under a prefix in a backup chain, as the source of a copy or a comparison."""
+    """Lists the keys under a prefix in a full backup and its incremental backups, for copying or comparing."""
 
     def __init__(self, chain: Sequence[Backup], prefix: str) -> None:
         self.chain = chain
@@ -54,13 +54,19 @@ class BackupSource:
         return total
 
     def entries(self) -> Iterator[SnapshotEntry]:
-        """Return the raw entries under the prefix. With an empty prefix, they include internal data such as tokens."""
+        """Return the backup's entries under the prefix.
+
+        With an empty prefix, they include internal data such as access tokens.
+        """
         prefix = self.prefix.encode()
         return (entry for entry in chain_entries(self.chain) if entry.key.startswith(prefix))
 
 
 def merge(source: BackupSource, path: Path) -> Backup:
-    """Write a backup chain to `path` as one full backup. Backup.check() must have been called on each backup."""
+    """Merge a full backup and its incremental backups into one full backup at `path`.
+
+    Backup.check() must have been called on each backup.
+    """
     last = source.chain[-1]
     with BackupWriter(
         path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id)

@@ -1,8 +1,8 @@
-"""Tracks which keys of a copy's source have changed, and confirms at the end that no change was missed.
+"""Watches the source of `kvstore copy --follow` for changed keys, and confirms at the end that none was missed.
 
-A quiet watch does not prove that all events have arrived, so drain() checks. If the store's events have ids, drain()
-resumes the watch from the last id until the store reports that the watch is current. Other stores deliver events in
-write order, so drain() writes a probe key and waits for its event.
+A watch that has gone quiet may still have undelivered events, so drain() makes sure in one of two ways. If the store's
+events have ids, it resumes the watch from the last id until the store reports that the watch is up to date. Other
+stores deliver events in write order, so it writes a temporary key and waits for that key's event.
 """
 
 from __future__ import annotations
@@ -18,13 +18,19 @@ from kvstore.errors import ReadTimedOut
 from kvstore.tools.copy.endpoint import BACKOFF, PROBE_REJECTIONS, TRANSIENT_ERRORS, StoreEndpoint, is_probe
 
 PENDING_BYTES_MAX = 128 << 20
-"""The memory limit for changed keys, enough for about a million. Above it, the tracker drops them and sets has_gap."""
+"""The memory limit for the names of changed keys that still have to be copied, enough for about a million.
+
+Above the limit, the names are dropped, and the copy compares all keys instead.
+"""
 KEY_OVERHEAD_BYTES = 100
 """The estimated memory use of a changed key, in addition to its length."""
 
 
 class ChangeTracker:
-    """An async context manager that watches the source and collects the changed keys. It can raise KvstoreError."""
+    """An async context manager that watches the source store of a copy, and collects the keys that change.
+
+    It can raise KvstoreError.
+    """
 
     def __init__(self, source: StoreEndpoint) -> None:
         self._source = source
@@ -36,7 +42,10 @@ class ChangeTracker:
         self._is_current = False
         self._failure: Exception | None = None
         self.has_gap = False
-        """Whether changes may have been missed. The caller resets this flag when it starts to compare all keys."""
+        """Whether the watch on the source store may have missed changed keys.
+
+        The caller resets this flag when it starts to compare all keys.
+        """
 
     async def __aenter__(self) -> ChangeTracker:
         await self._watch()
@@ -55,10 +64,10 @@ class ChangeTracker:
         return keys
 
     async def drain(self) -> None:
-        """Wait for all outstanding events, and stop the watch.
+        """Wait until the watch on the source store has delivered all outstanding events, and then stop the watch.
 
-        Afterwards, either take() returns the key of every write that was acknowledged before this call, or has_gap is
-        True.
+        Afterwards, take() returns the key of every write that was acknowledged before this call. If events may have
+        been missed, `has_gap` is True instead.
         """
         try:
             async with asyncio.timeout(self._source.timeout_s):

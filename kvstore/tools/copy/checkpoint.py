@@ -1,8 +1,9 @@
-"""The checkpoint file, which records the values that an unfinished copy has written to its target.
+"""The checkpoint file, which records the keys and values that an unfinished `kvstore copy` has written.
 
-If a key exists only in the target, the listings cannot show whether it was copied and then deleted from the source, or
-always belonged to the target. The checkpoint can: it holds an eight-byte hash of each key and value, recorded before
-the write. If the checkpoint is lost, the only effect is that deleted keys stay in the target.
+A key that exists only in the target store has two possible origins. It may have been copied and then deleted from the
+source, or it may always have belonged to the target. Only the first kind must be deleted. To tell them apart, the
+checkpoint stores an eight-byte hash of each key and value before they are copied. If the checkpoint is lost, the only
+effect is that deleted keys stay in the target.
 
 The file begins with a 16-byte header: MAGIC, then the format version as seven digits and a newline. The hashes follow.
 The first release wrote the same hashes without a header, and reads the header as two harmless hashes.
@@ -32,7 +33,10 @@ class UnknownCheckpointVersion(Exception):
 
 
 class CopyCheckpoint:
-    """Records which keys and values of the target came from the source. Any method can raise OSError."""
+    """A file that records which keys and values `kvstore copy` has copied to its target.
+
+    Methods can raise OSError.
+    """
 
     def __init__(self, *names: str) -> None:
         """Open or create the checkpoint file. Raise UnknownCheckpointVersion if its format is not supported.
@@ -42,7 +46,10 @@ class CopyCheckpoint:
         self._path = _state_directory() / sha256(ascii(names).encode()).hexdigest()[:32] if names else None
         self._file: IO[bytes] = self._path.open("a+b") if self._path else TemporaryFile("a+b")  # noqa: SIM115
         self._hashes: defaultdict[bytes, bytearray] = defaultdict(bytearray)
-        """The hashes, grouped by their first two bytes. They are loaded on demand, and each is read only once."""
+        """The hashes of the copied keys and values, grouped by their first two bytes.
+
+        They are read from the checkpoint file on demand, and only once.
+        """
         try:
             self._read_bytes = self._prepare()
         except BaseException:
@@ -50,7 +57,10 @@ class CopyCheckpoint:
             raise
 
     def _prepare(self) -> int:
-        """Check the header, or write it to a new file. Return the offset of the first hash."""
+        """Check the checkpoint file's header, or write it if the file is new.
+
+        Return the offset at which the data starts.
+        """
         size = self._file.tell()
         self._file.seek(0)
         header = self._file.read(len(HEADER))
@@ -71,12 +81,12 @@ class CopyCheckpoint:
         return len(HEADER) if header == HEADER else 0
 
     def record(self, items: Iterable[KeyState]) -> None:
-        """Record that these keys and values come from the source."""
+        """Record in the checkpoint file that these keys and values come from the source of the copy."""
         self._file.write(b"".join(map(_hash, items)))
         self._file.flush()
 
     def recorded_keys(self, items: Iterable[KeyState]) -> set[str]:
-        """Return the keys of the items that were recorded with the same value."""
+        """Return the keys among `items` that the checkpoint file lists as copied with their current value."""
         keys = {_hash(item): item.key for item in items}
         self._file.seek(self._read_bytes)
         while keys and (hashes := self._file.read(READ_BYTES)):
@@ -86,8 +96,10 @@ class CopyCheckpoint:
         return {key for digest, key in keys.items() if digest in self._hashes[digest[:2]]}
 
     def delete(self) -> None:
-        """Delete the file after a complete copy, so that a later copy treats all keys in the target as the target's
-        own.
+        """Delete the checkpoint file after a complete copy.
+
+        A later copy then does not know which keys this one wrote, and by default keeps all keys that exist only in the
+        target.
         """
         if self._path:
             self._path.unlink(missing_ok=True)

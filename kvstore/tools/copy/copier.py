@@ -19,7 +19,10 @@ from kvstore.tools.copy.pairs import KeyPair, Pages, merge_listings
 from kvstore.tools.copy.report import CopyReport, Differences
 
 CONCURRENT_BATCHES = 3
-"""The number of batches in flight. It keeps both stores busy, and leaves capacity for applications."""
+"""How many batches of keys a copy sends at once.
+
+This keeps both stores busy, and leaves capacity for applications.
+"""
 
 
 class KeyListing(Protocol):
@@ -35,7 +38,10 @@ class KeyListing(Protocol):
 
 
 async def walk(source: KeyListing, target: KeyListing, phase: str, report: CopyReport) -> AsyncIterator[list[KeyPair]]:
-    """Yield chunks of key pairs for all keys of the source and the target, and report progress under `phase`."""
+    """Yield the state of every key in both the source and the target of a copy, in chunks.
+
+    Progress is reported under the label `phase`.
+    """
     done = 0
     async for pairs in merge_listings(source.pages(), target.pages()):
         yield pairs
@@ -73,19 +79,23 @@ class Copier:
         self.target = target
         self.report = report
         self._recorded_equal_keys = False
-        """Whether a complete pass has recorded in the checkpoint the keys that were already equal in the target."""
+        """Whether the checkpoint file already lists the keys that were equal in source and target from the start."""
 
     async def run(self) -> None:
-        """Make up to two passes that write differences, and stop when a pass finds none.
+        """Copy the keys that differ between source and target, and then compare all keys again.
 
-        If the second pass still found differences, a third pass only reports the remaining ones.
+        The second pass copies any new differences too. If it found some, a third pass only reports those that remain. A
+        pass that finds no difference ends the copy.
         """
         if await self.copy() and await self._run_pass("checking"):
             async for pairs in self.differing("checking again"):
                 self.report.different.add(pairs)
 
     async def copy(self) -> int:
-        """Make the first pass while counting the source's keys, and return the number of keys written or deleted."""
+        """Copy every key that differs between source and target once, and return the number written or deleted.
+
+        The source's keys are counted concurrently, for the progress display.
+        """
 
         async def count() -> None:
             with suppress(KvstoreError):  # The copy pass reports any lasting error.
@@ -117,7 +127,7 @@ class Copier:
         return found.count
 
     async def differing(self, phase: str) -> AsyncIterator[list[KeyPair]]:
-        """Compare all keys, and yield for each chunk the pairs that must be written to or deleted from the target."""
+        """Compare source and target, and yield chunks of the keys to write to or delete from the target."""
         report = self.report
         kept = Differences()
         report.checked = 0

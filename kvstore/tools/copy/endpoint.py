@@ -34,14 +34,15 @@ TRANSIENT_ERRORS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUn
 REJECTIONS = (errors.BadRequest, errors.NotAllowed)
 """The errors with which a store permanently rejects a key."""
 PROBE_REJECTIONS = (*REJECTIONS, errors.DiskFull)
-"""The errors that mean that a probe key cannot be written. A probe is not retried after them."""
+"""The errors after which a copy gives up writing a temporary test key (a probe) to a store."""
 PROBE_PREFIX = ".kvstore-copy-"
 PROBE_TTL_S = 60
 SAMPLE_KEYS = 100
 EXPIRING_MAX = 200
-"""The maximum number of keys with a TTL in one batch.
+"""The maximum number of keys with a TTL that a copy writes in one batch.
 
-An engine may have to create a lease for each such key, and the time that this takes delays the keys' expiry.
+An engine such as etcd may have to create a lease for each such key. That takes time, which would make the keys in a
+large batch expire late.
 """
 is_probe = re.compile(re.escape(PROBE_PREFIX) + "[0-9a-f]{16}$").search
 T = TypeVar("T")
@@ -51,7 +52,10 @@ class StoreEndpoint:
     """An open store that is the source or the target of a copy. Its methods raise KvstoreError."""
 
     def __init__(self, store: Store, prefix: str, timeout_s: float, on_retry: Callable[[Exception], None]) -> None:
-        """Wrap an open store. Each step is retried for `timeout_s`, and `on_retry` gets the error before each retry."""
+        """Wrap an open store for use in a copy.
+
+        Each request is retried for `timeout_s` seconds, and `on_retry` gets the error before each retry.
+        """
         self.store = store
         self.prefix = prefix
         self.timeout_s = timeout_s
@@ -68,7 +72,8 @@ class StoreEndpoint:
     async def is_same_as(self, target: StoreEndpoint) -> bool:
         """Return True if this endpoint and `target` are the same store, even under different addresses.
 
-        If their first keys do not rule that out, a probe key is written to the target and looked up in this store.
+        The first few keys of both are compared. Unless they clearly differ, a temporary key is written to `target` and
+        looked up in this store.
         """
         before = await self.sample_keys()
         in_target = await target.sample_keys()
@@ -80,9 +85,9 @@ class StoreEndpoint:
 
     @asynccontextmanager
     async def probe(self) -> AsyncIterator[str]:
-        """Write a unique temporary key, yield its name, and delete it on exit.
+        """Write a unique temporary key to the store, yield its name, and delete it on exit.
 
-        Probe keys are never copied. The write is not retried if the disk is full.
+        A copy skips such keys. The write is not retried if the disk is full.
         """
         key = self.prefix + PROBE_PREFIX + secrets.token_hex(8)
         await self._retry(partial(self.store.write, Put(key, b"", ttl=PROBE_TTL_S), self._options), PROBE_REJECTIONS)
@@ -92,7 +97,10 @@ class StoreEndpoint:
             await self._retry(partial(self.store.write, Delete(key), self._options), PROBE_REJECTIONS)
 
     async def count(self) -> int:
-        """Return the approximate number of keys. The count is weak, because a strong count costs as much as a pass."""
+        """Return the approximate number of keys.
+
+        The count uses weak consistency, because a strongly consistent count would cost as much as reading all keys.
+        """
         total = 0
         after = None
         options = CallOptions("weak", timeout_s=ATTEMPT_TIMEOUT_S)
@@ -195,7 +203,10 @@ class StoreEndpoint:
             return [error]
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
-        """Call `attempt` until it succeeds or the timeout expires. Corruption and errors in `final` are not retried."""
+        """Call `attempt` until it succeeds or the timeout expires.
+
+        Errors about corrupt data, and the error types in `final`, are not retried.
+        """
         deadline_s = monotonic() + self.timeout_s
         pause_s = BACKOFF.first_s
         while True:

@@ -23,9 +23,12 @@ KEYS_MAX = 500
 """The maximum number of keys that are read in one batch. Large values make the batch smaller."""
 POLL_INTERVAL_S = 0.05
 CAUGHT_UP_S = 2.0
-"""The target has caught up when applying the pending changes takes less than this time."""
+"""`copy --follow` reports that the target has caught up once copying all newly changed keys takes less than this."""
 GRACE_S = 1.0
-"""How long an optional check may continue after finish() is called. Applications are paused during that time."""
+"""How long `copy --follow` may keep double-checking keys after the user has asked it to finish.
+
+The time is short, because applications have stopped writing and are waiting to switch to the target.
+"""
 
 
 class Follower:
@@ -74,9 +77,10 @@ class Follower:
         await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _compare(self) -> None:
-        """Compare all keys and repair the differences, while continuing to apply new changes.
+        """Compare all keys of source and target and fix the differences, while continuing to copy newly changed keys.
 
-        The comparison is required only if changes were missed. Otherwise it is a check that finish() may cut short.
+        The comparison must run to its end only if the watch on the source missed events. Otherwise it is a precaution
+        that finish() may cut short.
         """
         is_needed = self._changes.has_gap
         self._changes.has_gap = False

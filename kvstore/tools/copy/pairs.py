@@ -16,7 +16,10 @@ from kvstore.api.limits import OPERATIONS_MAX
 EXPIRY_SLACK_S = 5.0
 """Expiry times this close count as equal, because copying a TTL takes time and engines round to whole seconds."""
 CHUNK_BYTES = 2 << 20
-"""The maximum size of a chunk. It fits into one batch request even if JSON escapes every byte as six bytes."""
+"""The most bytes of keys and values that a copy handles in one chunk.
+
+A chunk fits into one batch request even if JSON escapes every byte as six bytes.
+"""
 
 
 class KeyState(Struct, frozen=True, gc=False):
@@ -31,7 +34,7 @@ class KeyState(Struct, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """The approximate size in bytes."""
+        """The approximate size of the key and its value in bytes."""
         return len(self.key) + len(self.value)
 
 
@@ -75,7 +78,10 @@ class KeyPair(NamedTuple):
 
 
 async def merge_listings(source: Pages, target: Pages) -> AsyncGenerator[list[KeyPair]]:
-    """Merge two listings into chunks of key pairs that each fit into one batch. One page of each is held in memory."""
+    """Match up the sorted key listings of a copy's source and target, and yield each key with both of its states.
+
+    Keys are yielded in chunks that fit into one batch request. Only one page of each listing is held in memory.
+    """
     wanted = deque[KeyState]()
     found = deque[KeyState]()
     while True:
@@ -89,9 +95,10 @@ async def merge_listings(source: Pages, target: Pages) -> AsyncGenerator[list[Ke
 
 
 def _chunk(wanted: deque[KeyState], found: deque[KeyState]) -> list[KeyPair]:
-    """Take the next chunk of pairs from the current pages of the source and the target.
+    """Match up the next keys from the current listing pages of a copy's source and target.
 
-    The chunk ends when either page runs out. A page that is empty from the start means that its listing has ended.
+    The chunk of keys ends when either page runs out. A page that is empty from the start means that its listing has
+    ended.
     """
     active = [items for items in (wanted, found) if items]
     size = 0

@@ -10,7 +10,7 @@ from kvstore.tools.copy.pairs import KeyPair
 
 EXAMPLES_MAX = 100
 REFUSED_MAX = 10_000
-"""A copy stops when the target has refused more keys than this, because the cause is then not individual keys."""
+"""A copy stops when the target has rejected more keys than this, which points to a problem with the whole store."""
 
 
 @dataclass
@@ -21,7 +21,7 @@ class Differences:
     examples: dict[str, str] = field(default_factory=dict)
 
     def add(self, pairs: list[KeyPair]) -> None:
-        """Count the pairs that differ, except for keys that are about to expire."""
+        """Count the keys that differ between source and target, except for keys that are about to expire."""
         for pair in pairs:
             if (difference := pair.difference) and not pair.is_expiring:
                 self.count += 1

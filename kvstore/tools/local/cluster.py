@@ -27,11 +27,15 @@ PEER_PORT_OFFSET = 100
 """The distance from a node's HTTP port to its peer port, which leaves space for 100 nodes."""
 PROXIED_PORT_OFFSET = 150
 CLAIM_PORT_OFFSET = 50
-"""A socket that listens at this offset reserves the port range, so that free_layout() elsewhere skips it."""
-BASE_PORTS = range(10_000, 13_800, 200)
-"""The base ports that free_layout() tries.
+"""The offset, from a local cluster's base port, of a port that is held open to reserve the cluster's port range.
 
-They are above the well-known ports, and below the ephemeral range so that a killed node finds its ports free again.
+Other processes that look for free ports then skip that range.
+"""
+BASE_PORTS = range(10_000, 13_800, 200)
+"""The candidates for the first port of a local cluster.
+
+They are above the well-known ports. They are also below the ephemeral range, so that no outgoing connection takes a
+port while its node is being restarted.
 """
 DRAIN_TIMEOUT_S = 3
 """How long a stopping node may take to finish its requests. This is short, because a person is usually waiting."""
@@ -68,7 +72,10 @@ class Layout:
     zones: tuple[str, ...] = ()
     """The zones, which are assigned to the nodes round-robin. If this is empty, the nodes have no zone."""
     joiners: int = 0
-    """The number of nodes, counted from the last, that start with --join and wait to be admitted as members."""
+    """How many of the nodes start with --join and wait to be admitted as members.
+
+    They are the last nodes in order.
+    """
 
     def names(self) -> list[str]:
         """Return the node names: n1, n2, and so on."""
@@ -87,7 +94,7 @@ class Layout:
         return [port(index) for port in (self.http_port, self.peer_port) for index in range(self.nodes)]
 
     def plans(self, directory: Path, environment: Mapping[str, str], *flags: str) -> list[NodePlan]:
-        """Return a start plan for each node, with its files under `directory` and `flags` added to its command."""
+        """Return each node's command line and environment, with its files under `directory` and with `flags` added."""
         zones = [self.zones[index % len(self.zones)] if self.zones else "" for index in range(self.nodes)]
         peers = [f"{HOST}:{self.peer_port(index)}" for index in range(self.nodes)]
         members = [
@@ -116,7 +123,7 @@ class Layout:
 
 
 def is_free(host: str, port: int) -> bool:
-    """Return True if the port can be bound. As for a node, closed connections in TIME_WAIT do not count."""
+    """Return True if a node could listen on the port. Closed connections in TIME_WAIT do not make a port busy."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -32,7 +32,7 @@ class NodePlan:
     http_host: str
     http_port: int
     directory: Path
-    """The directory for the node's log file. It is created if it does not exist."""
+    """The directory for the node's log file. Starting the node creates the directory if it does not exist."""
     command: Sequence[str]
     environment: Mapping[str, str]
 

@@ -1,4 +1,4 @@
-"""Functions that format operations and values as text, for findings, the terminal and the timeline page."""
+"""Functions that format recorded operations as text, for violation reports in the terminal and in HTML."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 from kvstore.tools.verify.verdict import Finding
 
 VALUE_CHARS_MAX: Final = 60
-"""Longer values are shortened, so that a table row stays readable."""
+"""The most characters of a value that a violation report shows, so that a table row stays readable."""
 COLUMNS: Final = ("process", "operation", "result", "from", "until")
-"""The column headings of the table that lists a finding's operations."""
+"""The column headings of the table that lists the operations behind a consistency violation."""
 
 
 def describe_value(value: Any) -> str:
@@ -66,7 +66,7 @@ def describe_operation(operation: Operation) -> str:
 
 
 def table_rows(finding: Finding) -> list[tuple[str, ...]]:
-    """Return one table row for each operation of a finding, with the cells in the order of COLUMNS."""
+    """Return one table row for each operation behind a consistency violation, with cells in the order of COLUMNS."""
     not_needed = set(finding.details.get("answer_not_needed", ()))
     return [
         (

@@ -27,9 +27,12 @@ _KINDS: Final = {kind.replace("-", ""): kind for kind in OperationKind} | {
     "lock": OperationKind.ACQUIRE,
     "unlock": OperationKind.RELEASE,
 }
-"""The operation kind for each accepted name. Keys are lowercase letters only, so weak_read and WeakRead both match."""
+"""The operation kind for each operation name that a history file may use.
+
+Names are looked up by their lowercase letters only, so weak_read and WeakRead both match.
+"""
 _TYPES: Final = {INVOKE: INVOKE} | {outcome.value: outcome for outcome in Outcome} | {"info": Outcome.UNKNOWN}
-"""The event type for each accepted name. "info" is Jepsen's name for the outcome unknown."""
+"""The event type for each `type` value that a history file may use. "info" is Jepsen's name for "unknown"."""
 _NAMES: Final[Mapping[str, Mapping[str, str]]] = {"operation": _KINDS, "event type": _TYPES}
 
 
@@ -74,9 +77,12 @@ _COMMON_FIELD_RULES: Final = {
     "permits": _INTEGER,
     "claims": _CLAIMS,
 }
-"""Rules for fields that are validated in every event in which they appear."""
+"""The validation rules for fields that any event in a history file may have."""
 _RequiredFields = Mapping[tuple[str, ...], _Rule]
-"""Maps alternative field names to a rule. One of the names must be present, and its value must satisfy the rule."""
+"""The fields that an event in a history file must have, each with its validation rule.
+
+Each key is a tuple of alternative field names, of which one must be present.
+"""
 _PROCESS_AND_TYPE: Final[_RequiredFields] = {("process",): _PROCESS, ("type",): _STRING}
 _OP_AND_KEY: Final[_RequiredFields] = {("op",): _ANY, ("key",): _ANY}
 _VALUE: Final[_RequiredFields] = {("value",): _ANY}
@@ -104,7 +110,7 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.ACQUIRE: {("fence", "value"): _INTEGER},
     **dict.fromkeys((OperationKind.VOTE, OperationKind.RESULT), _VALUE),
 }
-"""The fields that an ok event must have, by operation kind."""
+"""The fields that the completion event of a successful operation must have, by operation kind."""
 _OPTIONAL_NUMBERS: Final[Mapping[str, tuple[str, ...]]] = {
     OperationKind.INCREMENT: ("sum", "max"),
     OperationKind.AUDIT: ("min",),
@@ -150,7 +156,7 @@ def _require_fields(event: Mapping[str, Any], required: _RequiredFields) -> None
         else:
             similar = difflib.get_close_matches(names[0], event, 1)
             hint = f"; is {similar[0]!r} a typo?" if similar else ""
-            raise HistoryError(f"missing field {' or '.join(names)}{hint}")
+            raise HistoryError(f"the event is missing field {' or '.join(names)}{hint}")
 
 
 def _check_field(event: Mapping[str, Any], name: str, rule: _Rule) -> None:

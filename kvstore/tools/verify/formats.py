@@ -33,8 +33,8 @@ RawEvent = dict[str, Any]
 def read_history(path: Path, format_name: str) -> History:
     """Read a history file in the given format. Raise HistoryError, with the line number, if the file is invalid.
 
-    Two things are skipped and mentioned in the history's notes: a truncated last event (its operation stays open), and
-    the events of Jepsen's nemesis process.
+    Two things are skipped and mentioned in the history's notes. One is a truncated last event, whose operation then has
+    an unknown outcome. The other is the events of Jepsen's fault injector (the nemesis).
     """
     text = _read_file(path)
     split, parse, example = FORMATS[format_name]
@@ -118,8 +118,8 @@ def _json_event(value: Any, line: int) -> RawEvent | None:
 def _etcd_event(text: str, line: int) -> RawEvent | None:
     """Parse one line of a Jepsen etcd log, or return None if the line is not an event.
 
-    A failed compare-and-set becomes a conflict, because it saw a value other than the expected one. A read that timed
-    out observes nothing, and an `:info` completion leaves the operation open.
+    A failed compare-and-set gets the outcome "conflict", because it saw a value other than the expected one. A read
+    that timed out reveals nothing about the key. Jepsen's `:info` means that the outcome is unknown.
     """
     match = _ETCD_LINE.fullmatch(text)
     if match is None:
@@ -162,7 +162,10 @@ def _kv_event(text: str, line: int) -> RawEvent | None:
 
 
 def _has_value(kind: str, function: str) -> bool:
-    """Return True if a log line's value was written or read. Other lines only repeat the argument or have nil."""
+    """Return True if the value on a line of a Jepsen or Porcupine log is one that a client wrote or read.
+
+    The other lines only repeat the operation's argument or have nil.
+    """
     return (kind, function in ("read", "get")) in (("invoke", False), ("ok", True))
 
 

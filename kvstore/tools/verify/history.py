@@ -36,7 +36,11 @@ INVOKE: Final = "invoke"
 
 
 class Outcome(StrEnum):
-    """How an operation completed, as far as the client can tell. The module docstring defines each outcome."""
+    """How an operation ended, as far as its client can tell.
+
+    It took effect (ok), its condition was false (conflict), it certainly did not take effect (fail), or it may take
+    effect (unknown).
+    """
 
     OK = "ok"
     CONFLICT = "conflict"
@@ -51,54 +55,76 @@ class OperationKind(StrEnum):
     """
 
     READ = "read"
-    """A strong read. The ok event has `value` (null if the key is absent) and may have `version`."""
+    """A strongly consistent read.
+
+    A success records `value` (null if the key is absent) and optionally `version`.
+    """
     PUT = "put"
     DELETE = "delete"
     CAS = "cas"
-    """Write `value` (null deletes the key) if the key holds `expected` or has `expected_version` (null means absent).
+    """A compare-and-set, which writes `value` if the key holds `expected` or has `expected_version`.
+
+    A null `value` deletes the key, and a null expectation means that the key must be absent.
     """
     APPEND = "append"
     """Append `value` to the key's current text."""
     WEAK_READ = "weak-read"
-    """A read that need not be linearizable. Only the session guarantees listed in its `claims` field are checked."""
+    """A read that need not be linearizable.
+
+    It is checked only for the guarantees that its `claims` field lists, such as read-your-writes.
+    """
     WEAK_PUT = "weak-put"
     """An unconditional write that takes effect once at any time after its invocation, or never."""
     WEAK_DELETE = "weak-delete"
     ADD = "add"
     """Add the element `value` to the set named `key`."""
     READ_ALL = "read-all"
-    """Read the set named `key`. In the ok event, `value` is the list of all elements."""
+    """Read the set named `key`. On success, the recorded `value` is the list of all elements."""
     INCREMENT = "increment"
-    """Add `value` to the counter named `key`, with an optional upper limit `max`. The ok event may have the new `sum`.
+    """Add `value` to the counter named `key`, with an optional upper limit `max`.
+
+    A success may record the counter's new value in `sum`.
     """
     COUNT = "count"
-    """Read the counter named `key`. In the ok event, `value` is the counter's value."""
+    """Read the counter named `key`. On success, the recorded `value` is the counter's value."""
     ACQUIRE = "acquire"
-    """Acquire the lock named `key` for `ttl` seconds. The ok event has `fence`; a conflict means the lock is held."""
+    """Acquire the lock named `key` for `ttl` seconds.
+
+    A success records the fencing token in `fence`. The outcome "conflict" means that another client holds the lock.
+    """
     RENEW = "renew"
-    """Renew the lease with the token `fence`, optionally with a new `ttl`. A conflict means the lock was lost."""
+    """Renew the lock lease that has the fencing token `fence`, optionally with a new `ttl`.
+
+    The outcome "conflict" means that the lock was lost.
+    """
     RELEASE = "release"
     """Release the lease with the fencing token `fence`. A conflict means the lock had already been lost."""
     FENCED_PUT = "fenced-put"
     """Write `key` with the fencing token `fence` of the lock named `lock`. A conflict means the token was stale."""
     VOTE = "vote"
-    """Propose the candidate `value` in the vote named `key`. In the ok event, `value` is the winner."""
+    """Propose the candidate `value` in the vote named `key`. On success, the recorded `value` is the winner."""
     RESULT = "result"
-    """Read the result of the vote named `key`. In the ok event, `value` is the winner, or null if there is none yet."""
+    """Read the result of the vote named `key`. On success, `value` is the winner, or null if there is none yet."""
     INSPECT = "inspect"
-    """Read the copy of `key` on the replica `node`, after all faults are healed. The ok event has `value` or `version`.
+    """Read the local copy of `key` on the replica `node`, to check convergence after all faults have ended.
+
+    A success records `value` or `version`.
     """
     TRANSFER = "transfer"
     """Move `amount` between the accounts `from` and `to` of the bank named `key`. `value` is the transfer's name."""
     AUDIT = "audit"
-    """Read all accounts of a bank at once. The ok event has `balances` and, in `value`, the applied transfers' names.
+    """Read all accounts of a simulated bank in one transaction.
 
-    If the invocation has `min`, no balance may be below that limit.
+    A success records the `balances` and, in `value`, the names of the applied transfers. If the invocation has `min`,
+    no balance may be below that limit.
     """
     REPEAT = "repeat"
-    """One attempt of a request whose idempotency key is `value`. In the ok event, `value` is the response."""
+    """One attempt of a request that is sent several times with the same idempotency key.
+
+    In the invocation, `value` is the idempotency key. In a successful completion, `value` is the response.
+    """
     EVENT = "event"
-    """A watch event about `key`, delivered to `watcher`. The ok event has `value` (null if deleted) and `version`."""
+    """A watch event about `key`, delivered to `watcher`. It records `value` (null if deleted) and `version`."""
 
 
 class HistoryError(Exception):
@@ -112,21 +138,23 @@ class Operation(msgspec.Struct, frozen=True):
     kind: str
     key: str
     argument: Any
-    """The `value` of the invocation."""
+    """The operation's argument, such as the value to write. It is the field `value` of the invocation event."""
     expected: Any
     """The value that a compare-and-set expects. UNSET if the operation compares `expected_version` instead."""
     start: float
     end: float | None
-    """The completion time in seconds, or None if the operation stays open because its outcome is unknown."""
+    """The time in seconds at which the operation completed, or None if its outcome is unknown."""
     outcome: Outcome
     result: Any
-    """The `value` of the completion event, or UNSET if the event has none."""
+    """The operation's result, such as the value that was read, or UNSET if the completion event has no `value`."""
     invoked: int
-    """The position of the invocation among all events. Positions are unique, so this also identifies the operation."""
+    """The index of the operation's start event among all events of the history. It also serves as a unique id."""
     completed: int | None
-    """The position of the completion among all events, or None if the operation stays open."""
+    """The index of the operation's completion event in the history, or None if its outcome is unknown."""
     version: str | int | UnsetType | None = UNSET
-    """The version that the operation wrote, read or conflicted with. None if the key was absent, UNSET if unrecorded.
+    """The version of the key that the operation wrote or saw.
+
+    It is None if the key was absent, and UNSET if no version was recorded.
     """
     expected_version: str | int | UnsetType | None = UNSET
     extra: Mapping[str, Any] = {}
@@ -139,12 +167,12 @@ class Operation(msgspec.Struct, frozen=True):
 
     @property
     def more(self) -> Mapping[str, Any]:
-        """The name of `extra` in version 0.1."""
+        """An alias of `extra`, kept for compatibility with kvstore 0.1."""
         return self.extra
 
     @property
     def may_be_done(self) -> bool:
-        """The name of `may_have_applied` in version 0.1."""
+        """An alias of `may_have_applied`, kept for compatibility with kvstore 0.1."""
         return self.may_have_applied
 
     @property
@@ -266,10 +294,13 @@ class HistoryBuilder:
         self._event_count = 0
         self._operations: list[Operation] = []
         self._in_flight: dict[Process, tuple[int, Mapping[str, Any]]] = {}
-        """For each process with an operation in flight: the operation's index and its invocation event."""
+        """For each client with an operation in flight: the operation's index and its invocation event."""
 
     def add(self, event: Mapping[str, Any]) -> None:
-        """Add the next event. Raise HistoryError if the event does not fit the process's previous event."""
+        """Add the next event to the history.
+
+        Raise HistoryError if a client starts two operations at once, or completes one that it did not start.
+        """
         process = event["process"]
         position = self._event_count
         self._event_count += 1
@@ -327,7 +358,10 @@ def _build_operation(
 
 
 def to_events(history: Iterable[Operation]) -> list[dict[str, Any]]:
-    """Convert operations back into events, in real-time order. An open operation gets no completion event."""
+    """Convert operations back into history events, in real-time order.
+
+    An operation with an unknown outcome gets no completion event.
+    """
     events: list[tuple[int, dict[str, Any]]] = []
     for operation in history:
         identity: dict[str, Any] = {"process": operation.process, "op": operation.kind, "key": operation.key}
@@ -347,7 +381,7 @@ def _without_unset(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def version_number(version: Any) -> int | None:
-    """Return a version (an integer or a hexadecimal ballot) as a comparable number, or None if it is neither."""
+    """Return a key's version (an integer or a hexadecimal string) as a comparable number, or None if it is neither."""
     if isinstance(version, bool):
         return None
     if isinstance(version, int):
@@ -365,10 +399,10 @@ def sort_by_invocation(operations: Iterable[Operation]) -> tuple[Operation, ...]
 def with_highest_predecessor(
     operations: Iterable[Operation], rank: Callable[[Operation], float]
 ) -> Iterator[tuple[Operation, Operation | None]]:
-    """Yield each operation, in invocation order, together with its predecessor of the highest `rank`.
+    """Yield each operation together with the highest-ranking operation that had completed before it started.
 
-    A predecessor is an operation that completed before this one was invoked. If there is none, None is yielded in its
-    place.
+    `rank` computes the number to compare, such as a fencing token. The second item is None if no operation had
+    completed yet. Operations are yielded in the order in which they started.
     """
     invoked = sort_by_invocation(operations)
     completed = deque(sorted(invoked, key=lambda operation: operation.completed or 0))

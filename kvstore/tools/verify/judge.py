@@ -45,9 +45,10 @@ CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], 
     (_has_kind(OperationKind.REPEAT), idempotency.check),
     (watches.is_watch_operation, watches.check),
 )
-"""The fast checkers, each with a predicate that selects its operations. A checker runs if any operation matches.
+"""The fast consistency checkers, each with a predicate that selects the operations it applies to.
 
-The linearizability checker is not listed, because it needs a search budget.
+A checker runs if any operation in the history matches. The linearizability checker is not listed, because it is slow
+and takes an effort limit.
 """
 
 

@@ -21,13 +21,19 @@ from kvstore.tools.verify.workloads.worker import MemberClients, RunJournal, Wor
 from kvstore.values import Delete
 
 TIMEOUT_S = 2.0
-"""The request timeout while faults may be active. It is short, so that a worker whose node is down soon tries again."""
+"""The request timeout while faults may be active.
+
+It is short, so that a test client whose node is down soon tries again.
+"""
 FINAL_READ_TIMEOUT_S = 15.0
-"""The timeout of each final read and clean-up request. It is generous, because no fault is active by then."""
+"""The timeout of each request that reads the final state or cleans up after a verification run.
+
+It is generous, because no fault is active by then.
+"""
 FINAL_READS_S_MAX = 150.0
-"""The time limit for all final reads of a run together."""
+"""The total time limit for reading the final state of all keys at the end of a verification run."""
 CLEAN_BATCH = 500
-"""The number of keys deleted per batch request when a run cleans up."""
+"""The number of keys deleted per batch request when a verification run removes its test data."""
 UNDELETABLE = {"vote": "decided votes", "lock": "the last fencing token of each lock"}
 """For each workload that leaves state which cannot be deleted, a description of that state."""
 SHOW_EVERY_S = 0.2
@@ -35,7 +41,10 @@ SHOW_EVERY_S = 0.2
 WARM_UP_S = 1.0
 """How long the load runs before the first fault. Normal latency must be known in order to recognize slow operations."""
 WIPED_COPIES = 2
-"""The write quorum of weak writes when a fault may destroy a disk. A write needs two copies to survive that."""
+"""How many replicas must acknowledge a weak write if an injected fault may erase a node's disk.
+
+A write needs two copies to survive that fault.
+"""
 
 
 class RunProgress(Protocol):
@@ -54,10 +63,10 @@ class LoadGenerator:
     """Runs the workers of all workloads and records their operations. Use it as an async context manager."""
 
     def __init__(self, plan: RunPlan, nodes: Mapping[str, str], spare_addresses: Sequence[str] = ()) -> None:
-        """Create the workers and open the history file.
+        """Create the clients that run the test workloads, and open the history file.
 
         Args:
-            plan: The settings of the run.
+            plan: The settings of the verification run.
             nodes: Maps a name to the address of each kvstore node, engine member or file.
             spare_addresses: The addresses of nodes that join and leave the cluster during the run.
         """
@@ -123,7 +132,7 @@ class LoadGenerator:
         return failed
 
     async def finish(self) -> list[str]:
-        """Run every workload's final reads. Return a message for each failure, or an empty list if all succeeded."""
+        """Read the final state of every workload's keys. Return a message for each failure, or an empty list."""
         failed: list[str] = []
 
         async def finish_worker(workload: Workload, worker: WorkloadClient) -> None:
@@ -140,7 +149,10 @@ class LoadGenerator:
         return failed
 
     async def clean(self) -> str:
-        """Delete all keys of the run. Return a message that says what was deleted and what remains."""
+        """Delete the test keys of the verification run.
+
+        Return a message that says what was deleted and what remains.
+        """
         prefix = self.plan.prefix
         deleted = 0
         try:
@@ -164,7 +176,7 @@ class LoadGenerator:
         return f"deleted {deleted} keys under {prefix}{left}{tail}"
 
     async def _warm_up(self, address: str) -> None:
-        """Send a first request from each client of one engine member, one client at a time.
+        """Log in each test client of one server of an engine such as etcd, one client at a time, by sending a request.
 
         If all clients logged in at once when the load starts, their requests would time out.
         """
@@ -187,7 +199,7 @@ class LoadGenerator:
             await asyncio.sleep(SHOW_EVERY_S)
 
     async def _run_steps(self, workload: Workload, worker: WorkloadClient, stop: asyncio.Event) -> None:
-        """Run one worker's steps at its share of the total rate until `stop` is set."""
+        """Make one test client send operations, at its share of the total request rate, until `stop` is set."""
         now_s = asyncio.get_running_loop().time
         interval_s = sum(other.share for other, _ in self._workers) / workload.share / self.plan.rate
         next_s = now_s() + worker.rng.random() * interval_s
@@ -205,11 +217,11 @@ class LoadGenerator:
         return AsyncClient(store_for_address(addresses, self.plan.credentials, timeout_s=timeout_s, idempotent=False))
 
     def _new_worker(self, workload: str, workload_index: int, number: int) -> WorkloadClient:
-        """Create a worker and choose the nodes that it sends requests to.
+        """Create a test client, and choose the nodes that it sends requests to.
 
-        Two of every three workers are pinned to one node, and the third fails over between nodes. All workers of the
-        convergence workload are pinned, so that they write on both sides of a network partition. No worker is pinned if
-        its workload picks a node for each request.
+        Two of every three clients use only one node, and the third fails over between nodes. There are two exceptions.
+        In the workload that tests replica convergence, every client uses only one node, so that both sides of a network
+        partition get writes. In a workload that picks a node for each request, no client is tied to a node.
         """
         names = list(self._addresses)
         rotation = (workload_index + number) % len(names)

@@ -39,7 +39,7 @@ TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     SessionWorkload,
     WatchWorkload,
 )
-"""The workloads that need transactions or features released with them. Nodes of older releases cannot run these."""
+"""The test workloads that need transactions or other newer features, and so cannot run on older kvstore nodes."""
 WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}
 """All workload classes, by the name used in `--workload`."""
 
@@ -52,12 +52,12 @@ class RunPlan:
     """An existing directory for the run's history file and, with a local cluster, the nodes' data directories."""
     time_s: float
     run_id: str = field(default_factory=lambda: secrets.token_hex(4))
-    """A random id that is part of the name of every key, lock and vote that the run uses."""
+    """A random id that is part of the name of every key, lock and vote that the verification run uses."""
     workloads: Sequence[str] = tuple(WORKLOADS)
     rate: float = 150.0
-    """The maximum number of workload steps per second, summed over all workers."""
+    """The maximum number of workload iterations per second, summed over all test clients."""
     concurrency: int = 3
-    """The number of workers for each workload."""
+    """The number of concurrent test clients for each workload."""
     seed: int = 0
     keep: bool = False
     """If True, the run's keys (or the data directories of a local cluster) are not deleted afterwards."""
@@ -75,5 +75,5 @@ class RunPlan:
 
     @property
     def prefix(self) -> str:
-        """The prefix of every key, lock and vote name that the run uses."""
+        """The prefix of every key, lock and vote name that the verification run uses."""
         return f"verify/{self.run_id}/"

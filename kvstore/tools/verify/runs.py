@@ -1,7 +1,7 @@
-"""Verification runs that produce a history, either against a running store or against a local cluster with faults.
+"""Verification runs, which record client operations against a running store or a local cluster with injected faults.
 
-A run returns the history, the faults with their observed effects, and the liveness failures of the healed cluster. The
-caller passes the history to the checkers (judge.py).
+A run returns the recorded history, the observed effect of each fault, and any failures of the cluster to recover after
+the faults. The caller passes the history to the consistency checkers (judge.py).
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ from kvstore.tools.verify.load import WARM_UP_S, LoadGenerator, RunProgress
 from kvstore.tools.verify.plan import RunPlan
 
 LIVENESS_TIMEOUT_S = 5.0
-"""The timeout of each request in the liveness check, which starts once all nodes are ready and repeats no request."""
+"""The timeout of each request that checks that the cluster works again after all injected faults have ended.
+
+These requests start once all nodes are ready, and are not retried.
+"""
 
 
 @dataclass
@@ -95,7 +98,10 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
 
 
 async def _mount_small_disk(directory: Path, plan: RunPlan) -> tuple[SmallDisk | None, str]:
-    """Mount a small disk for the last node. Return the disk and "", or None and a message if it cannot be mounted."""
+    """Mount a small file system for the last node's data directory, so that the disk-full fault can fill it.
+
+    Return the disk and "", or None and a message if it cannot be mounted.
+    """
     disk = SmallDisk(directory / f"n{plan.nodes}", int(plan.time_s * plan.rate))
     try:
         await disk.mount()

@@ -1,4 +1,4 @@
-"""The types in which checkers report their results: a verdict, and a finding for each violation."""
+"""The types in which consistency checkers report their results: a `Verdict`, and a `Finding` for each violation."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from kvstore.tools.verify.history import Operation
 
 
 class Verdict(StrEnum):
-    """The conclusion of a check.
+    """The conclusion of a consistency check: valid, violated or undecided.
 
-    Undecided does not count as a pass. It means that the search ran out of budget or that there was nothing to check.
+    Undecided does not count as a pass. It means that the check reached its time or effort limit, or that there was
+    nothing to check.
     """
 
     VALID = "valid"
@@ -33,13 +34,14 @@ class Finding(msgspec.Struct, frozen=True):
     operations: tuple[Operation, ...] = ()
     """As few operations as possible that demonstrate the violation, in time order."""
     is_minimal: bool = True
-    """False if `operations` may include unnecessary ones, for example because minimization ran out of budget."""
+    """False if the counterexample may include unnecessary operations, for example because shrinking it took too long.
+    """
     details: dict[str, Any] = {}
     """Machine-readable details of the violation, such as lost elements, counter bounds or fencing tokens."""
 
     @property
     def what(self) -> str:
-        """The name of `message` in version 0.1."""
+        """An alias of `message`, kept for compatibility with kvstore 0.1."""
         return self.message
 
 

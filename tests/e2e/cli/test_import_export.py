@@ -107,7 +107,7 @@ def test_files_that_cannot_be_stored_are_reported_and_the_rest_are_imported(
         "pipe": "not a regular file",
         "socket": "not a regular file",
         "\\xff\\xfe": "the path is not valid UTF-8, so it cannot be a key",
-        "huge": "larger than 16,777,216 bytes, which is more than any node accepts "
+        "huge": "the value is larger than 16,777,216 bytes, which is more than any node accepts "
         "(a node's limit is set by --value-bytes-max and is 1 MiB by default)",
     }
     assert "413 too-large" in reasons["large"]
@@ -186,7 +186,7 @@ def test_expired_keys_unrelated_files_and_a_corrupt_manifest_are_reported(
     manifest.write_text("{")
     rejected = cli("import", str(tmp_path), "--prefix", f"{prefix}newer/")
     assert (rejected.code, cli("list", f"{prefix}newer/").json()["keys"]) == (1, [])
-    assert "notes.txt, line 1" in rejected.err
+    assert "notes.txt: line 1" in rejected.err
 
 
 def test_full_disk_is_reported_and_the_next_export_resumes(

@@ -1,9 +1,9 @@
-"""The bank checker, which tests that transfers are atomic and that each audit is a consistent snapshot.
+"""The bank checker, which tests that transactions are atomic and isolated, using transfers between accounts.
 
-All accounts start at 0, so the balances always sum to 0. A transfer appends its name to the bank's ledger, and an audit
-reads the ledger and the balances together. The names are checked as a strong set, which must contain every acknowledged
-transfer and no rejected one. The balances must be exactly the result of the transfers in the ledger. That check works
-however many outcomes are unknown.
+All accounts start at 0, so the balances always sum to 0. Each transfer also appends its unique name to a ledger. An
+*audit* reads the ledger and all balances in one transaction. The ledger must contain every acknowledged transfer and no
+rejected one, and the balances must be exactly the result of the transfers in the ledger. That check works even if many
+transfers have an unknown outcome.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ NAME: Final = "bank"
 
 
 def check(history: History) -> CheckResult:
-    """Check the transfers and audits of every bank in the history."""
+    """Check that every snapshot read of the simulated bank accounts is consistent with the recorded transfers."""
     banks = history.by_key(OperationKind.TRANSFER, OperationKind.AUDIT)
     findings: list[Finding] = []
     for key, operations in banks.items():
@@ -49,7 +49,7 @@ def check(history: History) -> CheckResult:
 
 
 def _audit_problem(audit: Operation, transfers: Mapping[str, Operation]) -> str | None:
-    """Return a description of what is wrong with an audit's balances, or None if they are correct."""
+    """Describe what is wrong with the balances in one snapshot read of all bank accounts, or return None."""
     balances: Counter[str] = Counter(audit.extra["balances"])
     expected: Counter[str] = Counter()
     for transfer in filter(None, (transfers.get(str(name)) for name in audit.result)):
@@ -65,7 +65,11 @@ def _audit_problem(audit: Operation, transfers: Mapping[str, Operation]) -> str 
 
 
 def _incomparable_audits(key: str, audits: Sequence[Operation]) -> Iterable[Finding]:
-    """Yield a finding for each pair of audits, adjacent by ledger size, of which neither ledger contains the other."""
+    """Report pairs of snapshot reads of a bank in which each read saw a transfer that the other did not.
+
+    Such reads are not serializable. The reads are sorted by the number of transfers they saw, and only neighbors are
+    compared.
+    """
     for shorter, longer in pairwise(sorted(audits, key=lambda audit: len(audit.result))):
         if not set(map(str, shorter.result)) <= set(map(str, longer.result)):
             message = f"Two audits of bank {key!r} are not serializable: each shows a transfer that the other lacks."

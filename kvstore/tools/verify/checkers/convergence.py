@@ -20,7 +20,7 @@ NAME: Final = "convergence"
 
 
 def check(history: History) -> CheckResult:
-    """Check that the replicas of every inspected key have converged."""
+    """Check that all replicas hold the same value at the end, for every key whose replicas were read individually."""
     succeeded = History(operation for operation in history if operation.outcome is Outcome.OK)
     inspected = succeeded.by_key(OperationKind.INSPECT)
     writes = history.by_key(*WRITES)

@@ -4,8 +4,8 @@ A read must return at least the sum of the increments acknowledged before it was
 increments attempted before it completed. An increment with an unknown outcome may or may not be included. An increment
 that returns the new `sum` also counts as a read.
 
-If no increment is negative, two more rules apply: a later read never returns less than an earlier one, and the ranges
-that two increments added do not overlap.
+If no increment is negative, two more rules apply. A later read never returns less than an earlier one. And of any two
+increments that return a sum, one sum includes the other increment.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "counter"
 SHOWN_MAX: Final = 12
-"""The most increments that a finding lists. The bounds in its message still take all increments into account."""
+"""The most increments that the report of a wrong counter value lists.
+
+The expected range that the report states is still computed from all increments.
+"""
 
 
 def check(history: History) -> CheckResult:
@@ -54,7 +57,10 @@ def _observed_value(read: Operation) -> Any:
 
 
 def _prefix_sums(amounts: Iterable[tuple[int, int]]) -> Callable[[int], int]:
-    """Return a function that sums the amounts before an event position. `amounts` has (position, amount) pairs."""
+    """Return a function that gives the total of a counter's increments before a given event in the history.
+
+    `amounts` holds an (event index, amount) pair for each increment.
+    """
     ordered = sorted(amounts)
     sums = [0, *accumulate(amount for _, amount in ordered)]
     return lambda position: sums[bisect_left(ordered, (position,))]
@@ -91,7 +97,7 @@ def _out_of_bounds(key: str, increments: Sequence[Operation], reads: Sequence[Op
 
 
 def _decreasing_reads(key: str, reads: Sequence[Operation]) -> Iterable[Finding]:
-    """Yield a finding for each read that returned less than a read that had completed before it was invoked."""
+    """Report each read of a counter that returned less than an earlier, already completed read."""
     for read, highest in with_highest_predecessor(reads, _observed_value):
         if highest is not None and _observed_value(read) < _observed_value(highest):
             message = (

@@ -1,7 +1,7 @@
 """The idempotency checker, which tests that all attempts with one idempotency key get the same response.
 
-It does not test that the request is applied only once. The checker of the affected data does that, because there all
-attempts are recorded as a single operation.
+It does not test that the request is applied only once. The set checker does that: all attempts to add an element are
+also recorded as a single operation, so a second application shows up as a duplicate.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ NAME: Final = "repeat"
 
 
 def check(history: History) -> CheckResult:
-    """Compare the responses to all attempts of each request."""
+    """Check that all attempts of a request with the same idempotency key got the same response."""
     keys = history.by_key(OperationKind.REPEAT)
     findings: list[Finding] = []
     for key, attempts in keys.items():

@@ -1,8 +1,10 @@
 """The lock checker, which tests mutual exclusion, lease duration and fencing tokens.
 
-- Mutual exclusion: A client certainly holds a lock from the response to its acquire until the TTL has passed since it
-  *sent* the last successful acquire or renewal, or until it sends a release. At most `permits` such intervals overlap.
-- Lease duration: During that interval, no renewal reports the lock as lost.
+A client certainly holds a lock from the moment its acquire succeeds until it sends a release or its TTL runs out. The
+TTL is counted from when the client *sent* its last successful acquire or renewal. These rules are checked:
+
+- Mutual exclusion: At most `permits` clients hold a lock at the same time.
+- Lease duration: While a client holds a lock, no renewal reports the lock as lost.
 - Fencing tokens are unique and increase: an acquire that is invoked after another has completed gets a higher token.
   This also holds for semaphores.
 - Fenced writes to one key under one lock are applied in the order of their fencing tokens.
@@ -53,7 +55,7 @@ def check(history: History, *, margin_s: float = 0.0) -> CheckResult:
 
 @dataclass
 class _Grant:
-    """One successful acquire, with the interval during which the client could be certain that it held the lock."""
+    """One successful lock acquisition, with the interval during which the client was certain to hold the lock."""
 
     acquire: Operation
     fence: int
@@ -61,7 +63,7 @@ class _Grant:
     end: float
     permits: int
     evidence: list[Operation] = field(default_factory=list)
-    """The acquire, and the renewal or release that determined when the lease ended."""
+    """The operation that acquired the lock, and the renewal or release that determined when its lease ended."""
     lost: Operation | None = None
     """The renewal, if any, that reported the lock as lost before the lease should have ended."""
 

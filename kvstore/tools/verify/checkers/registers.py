@@ -1,16 +1,19 @@
 """The linearizability checker, which tests whether each key behaves like a single atomic register.
 
-It runs one search per key (see linearizability/), and all searches share one budget.
+For each key, it searches for a sequential order of the operations that explains all results (see linearizability/). All
+keys share one limit on the search effort.
 
-If a history has many writes with an unknown outcome, a violation near its end forces the search to try every
+If many writes have an unknown outcome, a violation near the end of the history forces the search to try every
 combination of those writes. Most violations are local, though: a stale read contradicts a few operations around it. So
-the checker also searches short *segments* of a long history, each with an arbitrary initial value. This is sound,
-because if the whole history is linearizable then so is a segment that is built as follows:
+the checker also searches short time windows of a long history, called *segments*, in which the key may start with any
+value. This raises no false alarms, because every segment of a linearizable history is linearizable if it is built as
+follows:
 
 - An operation that lies entirely inside the segment is kept unchanged.
-- An operation that crosses a boundary of the segment may have taken effect inside or outside it. A write becomes
-  optional, and a read is dropped.
-- An optional write may take effect in the segment regardless of its condition and of how long ago it was invoked.
+- An operation that crosses a boundary of the segment may have taken effect inside or outside it. Such a write is
+  treated as having an unknown outcome, and such a read is dropped.
+- A write with an unknown outcome may take effect in the segment, whatever its condition and however long ago it
+  started.
 """
 
 from __future__ import annotations
@@ -35,35 +38,58 @@ from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "linearizability"
 FIRST_ROUND_STEPS: Final = 2_000
-"""The search steps that each key gets in the first round. The limit is low, so that every key is reached soon."""
+"""How many iterations the linearizability search spends on each key in its first pass over the keys.
+
+The limit is low, so that every key is reached soon.
+"""
 ROUND_GROWTH: Final = 5
-"""The factor by which the step limit per key grows from one round to the next."""
+"""The factor by which the linearizability search raises its effort per key in each pass over the undecided keys."""
 KEY_STEPS_AFTER_VIOLATION: Final = 20_000
-"""The step limit per key once some key is known not to be linearizable, which already decides the verdict."""
+"""The most search iterations per key once some key is known not to be linearizable.
+
+The limit is low, because that one violation already decides the verdict.
+"""
 TOTAL_STEPS_AFTER_VIOLATION: Final = 400_000
-"""The step limit for all remaining keys together once a violation is known. These steps take about 15 seconds."""
+"""The most search iterations for all remaining keys together, once some key is known not to be linearizable.
+
+This many iterations take about 15 seconds.
+"""
 UNEXPLAINED: Final = "only_named"
-"""A key in `Finding.details` which marks that no minimal counterexample was computed. It appears in the JSON output."""
+"""The field in `Finding.details` that marks a violation for which no minimal counterexample was computed.
+
+It appears in the JSON output.
+"""
 EXPLAINED_MAX: Final = 5
-"""The number of keys for which a minimal counterexample is computed. Each can take ten seconds."""
+"""How many non-linearizable keys get a minimal counterexample. Computing one can take ten seconds."""
 SEGMENT_STEPS: Final = 300
-"""The step limit for the search of one segment. It is low, because a long history has many segments."""
+"""The most search iterations for checking that one short time window of a history is linearizable.
+
+The limit is low, because a long history has many such windows.
+"""
 SLICE_STEPS: Final = 20_000
-"""The number of search steps between two checks of the deadline."""
+"""How many iterations the linearizability search runs between two checks of its deadline."""
 
 
 class SearchBudget(msgspec.Struct, frozen=True):
-    """The limits at which the linearizability search gives up. A step takes microseconds and up to 400 bytes."""
+    """The limits at which the linearizability search gives up.
+
+    Limits are counted in steps (iterations of the search), each of which takes microseconds and up to 400 bytes of
+    memory.
+    """
 
     steps_per_key: int = 1_000_000
     steps: int = 4_000_000
-    """The step limit for all keys together."""
+    """The most iterations of the linearizability search for all keys together."""
     is_expired: Callable[[], bool] = lambda: False
     """Called periodically during the search. Returning True stops the search, for example at a deadline."""
 
 
 Explain = Callable[[Sequence[Operation], Any, int], Finding]
-"""A function that builds a finding from a key's operations, its initial value and the unexplained completion."""
+"""A function that builds the report of a linearizability violation on one key.
+
+It receives the key's operations, the key's initial value, and the index of the history event that the search could not
+explain.
+"""
 
 
 def check(
@@ -76,10 +102,12 @@ def check(
 ) -> CheckResult:
     """Check whether the operations on each key are linearizable.
 
-    Keys are searched in rounds with a growing step limit, so that one hard key does not hide a violation on another
-    key. If the first round does not decide a key, short segments of its history are searched too. Once one key has a
-    violation the verdict is certain, so the other keys get a smaller budget and hard ones stay undecided. The first
-    EXPLAINED_MAX keys with a violation get a counterexample; the others are only listed.
+    The search passes over the keys repeatedly with a growing effort limit, so that one hard key does not hide a
+    violation on another key. If the first pass does not decide a key, short time windows of its history are checked
+    too.
+
+    Once one key has a violation, the verdict is certain. The other keys then get less effort, and hard ones stay
+    undecided. The first EXPLAINED_MAX keys with a violation get a counterexample, and the others are only listed.
     """
     budget = budget or SearchBudget()
     keys = history.by_key(*KINDS)
@@ -96,10 +124,10 @@ def check(
 def search_all(
     keys: Mapping[str, Sequence[Operation]], initial: Any, budget: SearchBudget, progress: Callable[[int, int], None]
 ) -> tuple[dict[str, int], dict[str, Search | None]]:
-    """Search every key for a linearization, within the budget.
+    """Check each key's operations for linearizability, until the search budget is used up.
 
-    Return two mappings: the keys that are not linearizable, each with the position of the completion that cannot be
-    explained, and the undecided keys, each with its unfinished search if one was started.
+    Return two mappings. The first maps each non-linearizable key to the index of the history event that cannot be
+    explained. The second maps each undecided key to its unfinished search, or to None if no search was started.
     """
     stuck: dict[str, int] = {}
     undecided: dict[str, Search | None] = dict.fromkeys(keys)
@@ -135,7 +163,10 @@ def search_all(
 
 
 def find_violating_segment(operations: Sequence[Operation], initial: Any = None) -> int | None:
-    """Return the last completion of a segment that is not linearizable from any initial state, or None."""
+    """Look for a short time window of a key's history that is not linearizable, whatever the key held before.
+
+    Return the index of the window's last event, or None if no such window is found.
+    """
     if any(operation.kind == OperationKind.APPEND for operation in operations):
         return None
     found = segment_searches(Translation(operations, initial).steps)
@@ -165,18 +196,22 @@ def _notes(keys: Mapping[str, Sequence[Operation]]) -> tuple[str, ...]:
 
 
 def needs_search(history: Iterable[Operation]) -> bool:
-    """Return True if the history has an operation that must be linearizable. Weak writes alone need no search."""
+    """Return True if the history has an operation that must be linearizable. Weak writes need not be."""
     return any(operation.kind in STRONG for operation in history)
 
 
 SEGMENT_SIZES: Final = (12, 48)
-"""The lengths of the segments, in completions. Consecutive segments of one length overlap by half."""
+"""The lengths of the short time windows of a history that are checked separately for linearizability.
+
+A length is counted in completed operations. Consecutive windows of one length overlap by half.
+"""
 
 
 def segment_searches(steps: Sequence[Step]) -> Iterator[tuple[int, Search]]:
-    """Yield each segment's last completion and a search over that segment, shortest segments first.
+    """Split a key's history into short, overlapping time windows, and yield a linearizability search for each.
 
-    `steps` must be sorted by invocation.
+    Each search comes with the index of its window's last event. The shortest windows come first. `steps` must be sorted
+    by start time.
     """
     ends = sorted(step.completed for step in steps if step.completed is not None)
     for size in (size for size in SEGMENT_SIZES if size < len(ends)):
@@ -197,10 +232,10 @@ def segment_searches(steps: Sequence[Step]) -> Iterator[tuple[int, Search]]:
 def _search_within(
     first: int, last: int, overlapping: Iterable[Step], optional: Mapping[State | None, Sequence[Step]], size: int
 ) -> Search:
-    """Create the search for the segment between the event positions `first` and `last`.
+    """Create a linearizability search for the part of a key's history between the events `first` and `last`.
 
-    `overlapping` holds the definite steps that overlap the segment. `optional` holds the optional steps invoked up to
-    its end, by target state.
+    `overlapping` holds the completed operations that overlap this time window. `optional` holds the writes that started
+    before its end and may take effect at any time, grouped by the state that they write.
     """
     whole = [step for step in overlapping if step.invoked >= first and (step.completed or 0) <= last]
     cut = [step for step in overlapping if step.is_change and (step.invoked < first or (step.completed or 0) > last)]

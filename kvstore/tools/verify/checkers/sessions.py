@@ -20,11 +20,14 @@ NAME: Final = "session"
 MONOTONIC_READS: Final = "monotonic-reads"
 READ_YOUR_WRITES: Final = "read-your-writes"
 DELETED: Final = 1 << 64
-"""The rank of an absent key that may have been deleted. It is above every version, so such a read is never stale."""
+"""The version number assumed for a read that found no key, if the key may have been deleted.
+
+It is above every real version, so such a read never counts as stale.
+"""
 
 
 def check(history: History) -> CheckResult:
-    """Check every session in which a read claims a session guarantee."""
+    """Check read-your-writes and monotonic reads for each client whose reads are recorded with those guarantees."""
     sessions: dict[tuple[Process, str], list[Operation]] = {}
     deleted: set[str] = set()
     for operation in history.of_kinds(OperationKind.READ, OperationKind.WEAK_READ, *WRITES):
@@ -70,7 +73,7 @@ def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable
 
 
 def _version_rank(operation: Operation, may_be_deleted: bool) -> int | None:
-    """Return a number that orders the version an operation read or wrote, or None if the version is not recorded."""
+    """Return the version that an operation read or wrote as a comparable number, or None if none was recorded."""
     if operation.kind not in WRITES and (
         operation.version is None or (operation.version is UNSET and operation.result is None)
     ):

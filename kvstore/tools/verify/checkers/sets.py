@@ -23,7 +23,10 @@ from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 NAME: Final = "set"
 STRONG: Final = "strong"
 SHOWN_MAX: Final = 5
-"""The most elements that a message lists. A finding's details have all of them."""
+"""The most set elements that the message about a violation lists.
+
+The violation's `details` hold all of them.
+"""
 _Reads = list[tuple[Operation, set[Any]]]
 """The successful reads of a set, each with the elements that it returned."""
 
@@ -70,7 +73,7 @@ def _unexpected(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Itera
 
 
 def _missing(key: str, adds: Mapping[Any, Operation], reads: _Reads, is_strong: bool) -> Iterable[Finding]:
-    """Yield findings for known elements that are missing from a read that should have returned them."""
+    """Report set elements that a read failed to return although they had been acknowledged or read before."""
     lost: list[tuple[Any, list[Operation]]] = []
     for element, add in adds.items():
         showing = [read for read, shown in reads if element in shown]

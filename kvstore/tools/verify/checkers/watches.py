@@ -19,7 +19,7 @@ WRITES: Final = (OperationKind.PUT, OperationKind.WEAK_PUT, OperationKind.CAS, O
 
 
 def is_watch_operation(operation: Operation) -> bool:
-    """Return True for a watch event, or for a successful read that a watcher's last event is compared with."""
+    """Return True for a watch event, or for a final read that checks whether a watcher received a key's last value."""
     return (
         operation.kind in (OperationKind.EVENT, OperationKind.READ)
         and "watcher" in operation.extra
@@ -42,7 +42,10 @@ def check(history: History) -> CheckResult:
 
 
 def _violations(operations: Sequence[Operation], writes: Sequence[Operation]) -> Iterable[tuple[str, list[Operation]]]:
-    """Yield the end of a sentence about each violation by one watcher, with the operations that demonstrate it."""
+    """Yield each violation in the events that one watcher received, with the operations that demonstrate it.
+
+    Each description continues a sentence that begins "Watcher W of KEY".
+    """
     events = [op for op in operations if op.kind == OperationKind.EVENT]
     for event in (op for op in events if op.result is not None):
         attempts = [op for op in writes if op.argument == event.result and op.invoked < (event.completed or 0)]

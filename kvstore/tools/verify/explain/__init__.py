@@ -1,1 +1,4 @@
-"""The presentation of violations. minimal.py shrinks a counterexample, and timeline.py draws findings as a web page."""
+"""The presentation of consistency violations.
+
+minimal.py shrinks a counterexample, and timeline.py draws violations as a web page.
+"""

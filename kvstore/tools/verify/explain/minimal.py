@@ -1,14 +1,16 @@
 """Reduction of a key's non-linearizable history to a small counterexample.
 
-Operations are removed only in sound ways: if the whole history were linearizable, the remaining operations would be
-linearizable too. These can be removed:
+Operations are removed only in ways that cannot create a violation: if the whole history were linearizable, the
+remaining operations would be linearizable too. These can be removed:
 
-- *A read or a conflict.* It changes nothing, so removing it only removes a constraint.
-- *A write whose state no operation accepts.* The next change is blind, or there is none, so nothing depends on the
-  write. A write can therefore be removed after its last reader.
-- *Everything after* the completion at which the search got stuck. Operations in flight at that point become open.
+- *A read, or a write whose condition failed.* It changes nothing, so removing it only removes a constraint.
+- *A write whose value no operation saw or required.* The next write, if any, is unconditional, so nothing depends on
+  this one. A write can therefore be removed once its last reader has been removed.
+- *Everything after* the response that the linearizability search could not explain. Writes in flight at that point are
+  treated as having an unknown outcome.
 - *Everything before* some point, if the key may have any value at that point. Operations in flight may have taken
-  effect earlier, so writes become optional and reads are dropped. This is used when the counterexample is still long.
+  effect earlier, so such writes are treated as having an unknown outcome, and such reads are dropped. This is used when
+  the counterexample is still long.
 
 The result is minimal in the sense that no further operation can be removed in these ways. It is not always the smallest
 possible counterexample.
@@ -32,20 +34,35 @@ from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 from kvstore.tools.verify.verdict import Finding
 
 TRIAL_STEPS: Final = 5_000
-"""The step limit of one trial search. If a trial exceeds the limit, the operations that it tried to remove are kept."""
+"""The most search iterations for testing that a counterexample still holds after some operations are removed.
+
+If the test needs more, those operations stay in the counterexample.
+"""
 TOTAL_STEPS: Final = 500_000
-"""The step limit of all trial searches for one key together. These steps take at most about ten seconds."""
+"""The most search iterations for shrinking the counterexample of one key.
+
+They take at most about ten seconds.
+"""
 SHORT_COUNTEREXAMPLE: Final = 4
-"""A counterexample with at most this many operations is short enough that removing a prefix is not attempted."""
+"""A counterexample with at most this many operations is short enough.
+
+Only for a longer one does the checker also try to cut off the beginning of the history.
+"""
 SUSPECTS_MAX: Final = 1_000
-"""The shortcut that starts from a known contradiction is skipped if it involves more operations than this."""
+"""The most operations from which a counterexample is built directly, if they are known to contradict each other.
+
+With more operations than this, the checker shrinks the key's whole history instead.
+"""
 LONG_HISTORY: Final = 250
-"""A history with more operations than this has a prefix removed before single operations are removed."""
+"""The number of operations above which a key's history is too long to shrink one operation at a time.
+
+To get a counterexample from such a history, the checker first cuts off its beginning.
+"""
 
 
 @dataclass
 class _Trials:
-    """Runs linearizability searches on subsets of a key's operations, within one shared step budget."""
+    """Tests subsets of a key's operations for linearizability, with one effort limit for all the tests together."""
 
     initial: Any
     steps_left: int = TOTAL_STEPS
@@ -56,7 +73,7 @@ class _Trials:
         return self.is_linearizable(operations, any_initial_state) is False
 
     def is_linearizable(self, operations: Sequence[Operation], any_initial_state: bool) -> bool | None:
-        """Return whether the operations are linearizable, or None if the search ran out of steps."""
+        """Return whether the operations are linearizable, or None if the search reached its effort limit first."""
         if self.steps_left <= 0:
             self.is_exhausted = True
             return None
@@ -67,9 +84,9 @@ class _Trials:
 
 
 def explain_register(operations: Sequence[Operation], initial: Any, stuck_at: int) -> Finding:
-    """Return a finding with a minimal counterexample for a key whose operations are not linearizable.
+    """Return a report with a minimal counterexample for a key whose operations are not linearizable.
 
-    `stuck_at` is the event position of the completion that the search could not explain.
+    `stuck_at` is the index in the history of the response that the linearizability search could not explain.
     """
     trials = _Trials(initial)
     prefix = prefix_until(operations, stuck_at)
@@ -92,11 +109,10 @@ def explain_register(operations: Sequence[Operation], initial: Any, stuck_at: in
 
 
 def _minimize_suspects(operations: Sequence[Operation], trials: _Trials) -> list[Operation]:
-    """Build a counterexample from a contradiction that was found without a search (see contradictions.py).
+    """Build a counterexample from operations that are already known to contradict each other (contradictions.py).
 
-    Only the contradicting operations and the writes that may lead to the states they accept are considered, because no
-    other operation can affect them. Return an empty list if there is no such contradiction or it involves too many
-    operations.
+    Only those operations and the writes that may have produced the values they saw are considered, because no other
+    operation can affect them. Return an empty list if no contradiction is known, or if it involves too many operations.
     """
     translation = Translation(operations, trials.initial)
     suspects = translation.search().suspects
@@ -109,13 +125,19 @@ def _minimize_suspects(operations: Sequence[Operation], trials: _Trials) -> list
 
 
 def prefix_until(operations: Iterable[Operation], position: int) -> list[Operation]:
-    """Return the history up to event `position`. Writes in flight become open, and reads in flight are dropped."""
+    """Return the part of a history up to the event with the index `position`.
+
+    Writes that are in flight at that point get an unknown outcome, and reads in flight are dropped.
+    """
     begun = [operation for operation in operations if operation.invoked <= position]
     return _drop_completions(begun, lambda operation: (operation.completed or 0) <= position)
 
 
 def suffix_since(operations: Iterable[Operation], position: int) -> list[Operation]:
-    """Return the history from event `position` on. Optional writes are kept, however long ago they were invoked."""
+    """Return the part of a history from the event with the index `position` on.
+
+    Earlier writes that may still take effect, such as those with an unknown outcome, are kept too.
+    """
     remaining = [op for op in operations if op.completed is None or op.completed >= position or is_optional(op)]
     return _drop_completions(remaining, lambda operation: operation.invoked >= position or is_optional(operation))
 
@@ -123,7 +145,7 @@ def suffix_since(operations: Iterable[Operation], position: int) -> list[Operati
 def _drop_completions(
     operations: Iterable[Operation], keeps_completion: Callable[[Operation], bool]
 ) -> list[Operation]:
-    """Apply `without_completion` to each operation for which `keeps_completion` returns False."""
+    """Treat each operation as if it never got a response, unless `keeps_completion` returns True for it."""
     converted = (
         operation if keeps_completion(operation) else without_completion(operation) for operation in operations
     )
@@ -157,7 +179,10 @@ def _shortest_failing_suffix(operations: Sequence[Operation], trials: _Trials) -
 
 
 def _minimize(operations: Sequence[Operation], trials: _Trials, any_initial_state: bool) -> list[Operation]:
-    """Remove operations while the rest stays non-linearizable: the latest first, in chunks and then one at a time."""
+    """Shrink a counterexample by removing operations for as long as the rest stays non-linearizable.
+
+    The latest operations are tried first, initially in large chunks and finally one at a time.
+    """
     remaining = operations
     chunk_size = max(len(operations) // 2, 1)
     while True:

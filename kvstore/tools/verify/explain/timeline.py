@@ -1,4 +1,4 @@
-"""Rendering of findings as an HTML timeline, with one lane per process and one bar per operation.
+"""Rendering of consistency violations as an HTML timeline, with one row per client and one bar per operation.
 
 This module prepares the data, and timeline.html has the styles and the script that draws it. The page is a single file
 that loads no other resources.
@@ -26,11 +26,14 @@ from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 from kvstore.tools.verify.verdict import CheckResult, Finding
 
 FINDINGS_MAX: Final = 20
-"""The most findings that one page draws."""
+"""The most consistency violations that one HTML timeline shows."""
 CONTEXT_MAX: Final = 150
-"""The most operations on the same key that are drawn as context around a finding's own operations."""
+"""The most other operations on the same key that the HTML timeline draws around a violation, for context."""
 LABEL_CHARS_MAX: Final = 30
-"""Longer bar labels are truncated, because a bar is as wide as its label."""
+"""The longest label of an operation in the HTML timeline.
+
+Longer ones are cut, because a label widens its bar.
+"""
 _LABELED_WITH_RESULT: Final = frozenset(
     (
         OperationKind.READ,
@@ -43,7 +46,7 @@ _LABELED_WITH_RESULT: Final = frozenset(
         OperationKind.ACQUIRE,
     )
 )
-"""The kinds of operation whose bar shows the result even when the outcome is ok."""
+"""The kinds of operation, such as reads, whose label in the HTML timeline shows the result of a success too."""
 
 
 class _Page(Template):
@@ -51,7 +54,10 @@ class _Page(Template):
 
 
 def render_timeline(operations: Iterable[Operation], result: CheckResult, source: str = "") -> str:
-    """Return an HTML page that draws the findings in `result`. `operations` is the whole history, used for context."""
+    """Return an HTML page that draws the consistency violations in `result` on a timeline.
+
+    `operations` is the whole history, from which concurrent operations are drawn for context.
+    """
     findings = [finding for finding in result.findings if UNEXPLAINED not in finding.details][:FINDINGS_MAX]
     by_key: dict[str, list[Operation]] = {finding.key: [] for finding in findings}
     for operation in operations:
@@ -75,7 +81,7 @@ def _count(number: int, noun: str) -> str:
 
 
 def _finding_data(finding: Finding, key_operations: Sequence[Operation]) -> dict[str, Any]:
-    """Return the JSON data from which the page draws one finding: its numbered operations and their context."""
+    """Return the JSON data from which the HTML timeline draws one violation and the operations around it."""
     numbers = {operation.invoked: number for number, operation in enumerate(finding.operations, 1)}
     calls = {op.invoked: op for op in (*_context_operations(finding, key_operations), *finding.operations)}
     by_process = sorted(calls.values(), key=lambda op: (str(op.process).zfill(12), op.invoked))
@@ -92,7 +98,7 @@ def _finding_data(finding: Finding, key_operations: Sequence[Operation]) -> dict
 
 
 def _context_operations(finding: Finding, key_operations: Sequence[Operation]) -> list[Operation]:
-    """Return the operations on a finding's key that overlap in time with the span of the finding's operations."""
+    """Return the operations on the same key that ran during a violation, which the timeline draws for context."""
     if not finding.operations:
         return list(key_operations[-CONTEXT_MAX:])
     first = min(operation.invoked for operation in finding.operations)

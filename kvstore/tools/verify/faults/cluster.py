@@ -37,7 +37,7 @@ OBSERVE_TIMEOUT_S = 1.0
 ADMIN_TIMEOUT_S = 20.0
 """The timeout of a membership request. It is longer than a node needs for any step of a membership change."""
 SPARE_NODES = 2
-"""The number of extra nodes for membership faults: one to be replaced, and one to replace it."""
+"""The number of extra nodes for testing membership changes: one to be replaced, and one to replace it."""
 TEST_CLOCK = "KVSTORE_TEST_CLOCK"
 """The environment variable that names the file from which a node reads an offset for its wall clock."""
 
@@ -53,11 +53,12 @@ class FaultyCluster(LocalCluster):
         layout, self._claim = free_layout(nodes + SPARE_NODES)
         layout = replace(layout, joiners=SPARE_NODES)
         self.spares = layout.names()[nodes:]
-        """The names of the nodes that membership faults add and remove (members.py). They are started on demand."""
+        """The names of the extra nodes that join and leave to test membership changes. They are started on demand."""
         self.joined: set[str] = set()
-        """The spare nodes that are currently members of the cluster."""
+        """The extra nodes for testing membership changes that are currently members of the cluster."""
         self.epoch = 0
-        """The highest topology epoch that a membership fault has seen."""
+        """The highest epoch (version of the membership) that any node has reported during a test's membership changes.
+        """
         self._directory = directory
         self.small_disk = small_disk
         addresses = {
@@ -72,16 +73,20 @@ class FaultyCluster(LocalCluster):
 
     @property
     def names(self) -> list[str]:
-        """The names of the permanent members, which excludes the spare nodes."""
+        """The names of the permanent members, without the extra nodes that join and leave during a test."""
         return [name for name in self.processes if name not in self.spares]
 
     @property
     def members(self) -> list[str]:
-        """The names of all current members, including the spare nodes that have joined."""
+        """The names of all current members, including the extra nodes that have joined during a test."""
         return [*self.names, *sorted(self.joined)]
 
     def _instrument(self, plan: NodePlan, addresses: Mapping[str, ProxyAddresses]) -> NodePlan:
-        """Return a node's plan, changed to listen behind its proxy and use a test clock and, if any, its small disk."""
+        """Return a node's start command and environment, changed so that faults can be injected into the node.
+
+        The node listens behind a proxy and uses an adjustable clock. If its data directory is on the small file system
+        that the disk-full fault fills, it also runs in that file system's namespace.
+        """
         command = [*plan.command, "--peer-listen", str(addresses[plan.name].listen)]
         if self.small_disk is not None and self.small_disk.directory == plan.directory:
             command = self.small_disk.wrap_command(command)
@@ -134,7 +139,7 @@ class FaultyCluster(LocalCluster):
                 entry.unlink()
 
     def is_on_small_disk(self, name: str) -> bool:
-        """Return True if the node's data directory is on the small disk."""
+        """Return True if the node's data directory is on the small file system that the disk-full fault fills."""
         return self.small_disk is not None and self.small_disk.directory == self.processes[name].plan.directory
 
     async def heal(self) -> None:

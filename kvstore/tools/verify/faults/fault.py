@@ -41,7 +41,7 @@ class Fault(ABC):
     failed_operations = 0
     """The number of operations that failed or had an unknown outcome while the fault was active.
 
-    If the fault has victims, only the operations of workers pinned to those nodes are counted.
+    If the fault targets particular nodes, only clients that send all their requests to one of those nodes are counted.
     """
     slow_operations = 0
     """The number of unusually slow operations while the fault was active, counted like `failed_operations`."""
@@ -63,15 +63,15 @@ class Fault(ABC):
 
     @property
     def had_effect(self) -> bool:
-        """True if the nodes or the link proxies showed an effect of the fault, or requests to its victims failed."""
+        """True if a node or proxy reported an effect of the fault, or requests to the targeted nodes failed."""
         return self.has_begun and (self.evidence is not None or (bool(self.victims) and self.failed_operations > 0))
 
     @abstractmethod
     def plan(self) -> str:
-        """Choose the fault's victims and parameters, and return its description.
+        """Choose the nodes that the fault targets and its other parameters, and return a description of the fault.
 
-        This method must not touch the running cluster, so that the seed alone determines the schedule before the run
-        starts.
+        This method must not touch the running cluster, so that the random seed alone determines all faults before the
+        test starts.
         """
 
     @abstractmethod
@@ -90,7 +90,7 @@ class Fault(ABC):
         """Remove the fault, without waiting for the nodes to recover."""
 
     def _pick_victim(self) -> str:
-        """Choose a random node as the only victim and return its name."""
+        """Choose a random node as the only target of the fault, and return its name."""
         return self._set_victim(self._rng.choice(self._cluster.names))
 
     def _set_victim(self, name: str) -> str:
@@ -99,7 +99,10 @@ class Fault(ABC):
         return name
 
     async def _find_unreachable(self, pairs: Iterable[tuple[str, str]]) -> str | None:
-        """Describe the first (observer, node) pair whose observer reports the node as suspect or down, if any."""
+        """Return a sentence such as "n1 reported n2 as down", or None if no node is reported as suspect or down.
+
+        In each of the `pairs`, the first node is asked about the second.
+        """
         for observer, name in pairs:
             if (state := (await self._cluster.member(observer, name)).get("state")) in {"suspect", "down"}:
                 return f"{observer} reported {name} as {state}"

@@ -9,7 +9,7 @@ The proxies do what a real network can do to a TCP connection, and two things th
 
 - They reorder frames. The peer protocol allows this, because requests are numbered and may be answered in any order.
 - They duplicate frames. A node drops a second reply to the same request, and messages between proposers and replicas
-  are idempotent, so these are duplicated. Forwarded writes (Forward) and lock steps are never duplicated: each copy
+  are idempotent, so these are duplicated. Forwarded writes and lock requests are never duplicated: each copy
   would count as a new request, and the protocol relies on the link delivering them at most once.
 """
 
@@ -33,11 +33,14 @@ from kvstore.cluster.protocol.messages import Accept, Prepare, ReadRecord
 HANDSHAKE_FRAMES = 2
 """The number of handshake frames in each direction of a connection. They are never duplicated or reordered."""
 QUEUED_MAX = 1_000
-"""The most frames queued per direction of a connection. Further frames wait in the socket, as on a slow network."""
+"""The most frames that a fault-injection proxy queues per direction of a connection.
+
+Further frames wait in the socket, as on a slow network.
+"""
 REORDER_DELAY_S = 0.03
-"""The longest time that a frame is held back so that later frames overtake it."""
+"""To simulate reordering, a proxy holds a network frame back for up to this long, so that later frames overtake it."""
 DUPLICATE_DELAY_S = 0.05
-"""The longest time between a frame and its duplicate."""
+"""To simulate duplication, a proxy sends a second copy of a network frame up to this long after the first."""
 POLL_EVERY_S = 0.01
 """The interval at which a proxy checks whether a held or delayed frame may be sent."""
 CLOSE_WITHIN_S = 5.0
@@ -59,7 +62,7 @@ class LinkConditions:
     jitter_s: float = 0.0
     """The maximum random delay added to `delay_s` for each frame. Jitter does not reorder frames."""
     breaks: float = 0.0
-    """The probability that a frame breaks its connection."""
+    """The probability, for each forwarded frame, that the proxy breaks the connection."""
     stalls: float = 0.0
     """The probability that a frame and all frames behind it wait `stall_s` seconds, as for a TCP retransmission."""
     stall_s: float = 0.3
@@ -70,7 +73,7 @@ class LinkConditions:
 
 
 NORMAL = LinkConditions()
-"""The conditions of a link without any fault."""
+"""The simulated network conditions between two nodes when no fault is injected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +102,10 @@ class LinkProxies:
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self.counters: Counter[str] = Counter()
-        """How many frames or connections each effect has hit so far, under keys such as "refused" and "delayed"."""
+        """How many frames or connections each kind of simulated network fault has affected so far.
+
+        The keys are words such as "refused" and "delayed".
+        """
 
     async def start(self) -> None:
         """Start a proxy on every node's peer address. Raise OSError if an address cannot be bound."""

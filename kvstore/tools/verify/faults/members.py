@@ -1,7 +1,7 @@
 """Faults that change the membership through the admin API: a node joins, leaves, or dies and is replaced.
 
-Only the cluster's spare nodes join and leave, so concurrent faults can keep the victims that they planned. Those faults
-can make an admin request fail, so each request is retried until the membership is as intended.
+Only extra nodes join and leave, so the nodes that other faults target always remain members. Those other faults can
+make an admin request fail, so each request is retried until the membership is as intended.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ IDLE_STATES = frozenset({"none", "done", "aborted"})
 
 
 class _MembershipFault(Fault):
-    """Base class of the membership faults. `begin` completes the change, which stays in effect until the next one."""
+    """Base class of the injected faults that add, remove or replace a member.
+
+    `begin` carries out the whole membership change, and nothing undoes it when the fault ends.
+    """
 
     max_duration_s = 1.0
 
@@ -46,7 +49,7 @@ class _MembershipFault(Fault):
         return await self._change("leave", {"name": name}, self._cluster.joined - {name})
 
     async def _change(self, step: str, body: Mapping[str, str], joined: set[str]) -> str:
-        """Request a membership change, and retry until exactly the spare nodes in `joined` are members.
+        """Request a membership change, and retry until the members are the permanent nodes plus those in `joined`.
 
         Return a description of the new membership. Raise ClusterFailed on timeout.
         """
@@ -74,7 +77,8 @@ class _MembershipFault(Fault):
                 break
             await asyncio.sleep(POLL_EVERY_S)
         raise ClusterFailed(
-            f"`{step} {' '.join(body.values())}` did not finish within {CHANGE_TIMEOUT_S:.0f} s: {status}"
+            f"the membership change `{step} {' '.join(body.values())}` did not finish within "
+            f"{CHANGE_TIMEOUT_S:.0f} s: {status}"
         )
 
     async def _commit(self, node: str, step: str, body: Mapping[str, str]) -> str:

@@ -14,7 +14,10 @@ class _PartitionFault(Fault):
     min_duration_s = 1.5
 
     def _plan_partition(self, group: Sequence[str], others: Sequence[str]) -> str:
-        """Plan a two-way partition between `group` and `others`, and describe it. Spare nodes side with `others`."""
+        """Plan a network partition between the nodes in `group` and those in `others`, and return its description.
+
+        The extra nodes that join and leave during a test are on the side of `others`.
+        """
         self._pairs = links_between(group, others)
         self._cut = links_between(group, [*others, *self._cluster.spares])
         return f"cut {'+'.join(group)} from {'+'.join(others)}"
@@ -85,7 +88,10 @@ class OneWayFault(Fault):
 
 
 class _LinkFault(Fault):
-    """Base class of the faults that degrade all links. The evidence is the proxies' count of affected frames."""
+    """Base class of the faults that delay, drop, duplicate or reorder traffic between all nodes.
+
+    Such a fault counts as effective if the proxies between the nodes report affected frames.
+    """
 
     min_duration_s = 1.5
     effect: str
@@ -93,7 +99,7 @@ class _LinkFault(Fault):
     counter: str
     """The key in `LinkProxies.counters` that counts the frames affected by this fault."""
     counter_label: str
-    """The words that follow the number of affected frames in the fault's evidence."""
+    """The words that follow the number of affected network frames in the report of the fault's effect."""
     conditions: Mapping[str, float]
     """The fields of `LinkConditions` that the fault sets, with their values."""
 

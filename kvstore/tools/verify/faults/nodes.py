@@ -13,11 +13,17 @@ if IS_POSIX:  # `verify --endpoints` imports this module on Windows too, but inj
     import resource
 
 READY_TIMEOUT_S = 20.0
-"""How long the wipe fault waits for all nodes to be ready. It must outlast a concurrent clock fault."""
+"""How long to wait for all nodes to be ready before one node's data directory is erased as a fault.
+
+The wait must outlast a simultaneous clock fault, which can keep a node unready.
+"""
 FILE_BYTES_MAX = 16 << 10
-"""The file size limit that makes a node's next write fail. Its database and log are larger than this from the start."""
+"""The file size limit that is imposed on a node to simulate a failing disk.
+
+The node's database and log are larger than this from the start, so its next write fails.
+"""
 JUMPS_MS = (2_000, -2_000, 4_000, 30_000, -30_000, 3_600_000, -3_600_000)
-"""The possible clock jumps.
+"""The amounts by which an injected fault may make a node's clock jump.
 
 Some are within the allowed clock offset (5 s by default), so the node keeps serving. The others are far beyond it, so
 the node must reject requests.
@@ -27,9 +33,15 @@ DRIFT_MS_MAX = 4_000
 DRIFT_STEP_MS = 50
 """The amount by which a drifting clock's offset grows in each step."""
 DRIFT_STEP_S = 0.1
-"""The interval between drift steps. The drift is 0.5 s per second, about 100,000 times that of a quartz clock."""
+"""How often a node's clock is shifted further to simulate drift.
+
+The resulting drift is 0.5 s per second, about 100,000 times that of a quartz clock.
+"""
 DETECTABLE_OFFSET_S = 0.3
-"""A measured clock offset above this is evidence of a clock fault. Heartbeats measure offsets more precisely."""
+"""An injected clock fault counts as observed once a peer measures a clock offset above this.
+
+The error of the measurement, which uses heartbeats, is smaller.
+"""
 
 
 class KillFault(Fault):
@@ -101,7 +113,10 @@ class WipeFault(Fault):
         return f"kill -9 {self._victim} and wipe its data directory"
 
     async def begin(self) -> None:
-        """Wipe the victim once all nodes are ready. Three nodes cannot tolerate state loss on two of them at once."""
+        """Wait until all nodes are ready, and then kill the chosen node, erase its data and restart it.
+
+        The wait is needed because a three-node cluster cannot survive data loss on two nodes at once.
+        """
         try:
             await self._cluster.wait_ready(within_s=READY_TIMEOUT_S)
         except ClusterFailed as failed:
@@ -123,7 +138,7 @@ class WipeFault(Fault):
 
 
 class DiskFullFault(Fault):
-    """Fills the disk of the last node, whose data directory is on a `SmallDisk`."""
+    """Fills the disk of the cluster's last node, whose data directory is on a small temporary file system."""
 
     name = "disk-full"
     min_duration_s = 1.5
@@ -172,7 +187,7 @@ class DiskErrorFault(Fault):
         await self._cluster.start(self._victim)
 
     def _limit_files(self, size: int | None) -> None:
-        """Set the victim's file size limit to `size` bytes, or to the system's hard limit if `size` is None."""
+        """Set the targeted node's file size limit to `size` bytes, or to the system's hard limit if `size` is None."""
         if (pid := self._cluster.processes[self._victim].pid) is not None:
             _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))
@@ -193,7 +208,7 @@ class ClockJumpFault(Fault):
         self._cluster.set_clock_offset(self._victim, self._jump_ms)
 
     async def observe(self) -> str | None:
-        """Describe the clock offset that a peer has measured for the victim, or return None if no peer has seen one."""
+        """Describe the clock offset that a peer has measured for the targeted node, or return None if there is none."""
         for observer in self._cluster.others(self._victim):
             offset_s = await self._cluster.metric(observer, f'kvstore_clock_offset_seconds{{peer="{self._victim}"}}')
             if offset_s is not None and abs(offset_s) > DETECTABLE_OFFSET_S:

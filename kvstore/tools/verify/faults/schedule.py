@@ -1,6 +1,6 @@
 """The fault schedule, which is derived from a seed before the run starts and decides when each fault is injected.
 
-Three lanes of faults run concurrently:
+Three sequences of faults, called lanes, run concurrently:
 
 1. Outages of nodes and network partitions. The cluster recovers from each before the next begins, because three nodes
    tolerate only one failure.
@@ -60,25 +60,38 @@ GROUPS = {
 }
 """Names in `--faults` that stand for several faults."""
 ACTIVE_SHARE = 0.45
-"""The average fraction of its time slot during which a fault is active. The cluster recovers in the remainder."""
+"""The average fraction of the time reserved for an injected fault during which the fault is active.
+
+The cluster recovers in the remaining time.
+"""
 LONGEST_S = 5.0
 """The upper limit on the average duration of a fault, so that a long run has many faults instead of long ones."""
 GAP_S = 0.7
-"""The minimum pause before each fault in a lane."""
+"""The minimum pause between two consecutive injected faults of the same category."""
 SPARE_S = 60.0
-"""A lane's faults are spread over the run's duration minus this time, so that a long run has faults until its end."""
+"""The time reserved at the end of a verification run for injected faults that start late.
+
+The faults are spread evenly over the time before that, so that a long run does not use them all up early.
+"""
 MEMBERSHIP_CHANGES_MAX = 600
-"""The most membership changes in a run. Three changes use up to four of the 1,024 node ids a cluster can ever have."""
+"""The most membership changes in one verification run.
+
+The limit keeps the cluster from running out of node ids: it can assign only 1,024 in its lifetime, and every three
+changes use up to four.
+"""
 RECOVERY_TIMEOUT_S = 60.0
-"""How long to wait for the victims of an outage to become ready. After that, the next fault starts anyway."""
+"""How long to wait for nodes to become ready after an injected outage. The next fault then starts anyway."""
 OBSERVE_EVERY_S = 0.25
 """The interval at which an active fault is polled for evidence of its effect."""
 EXTRA_OBSERVATIONS = 12
-"""How many more times a fault without evidence is polled after its planned duration. Some effects show up late."""
+"""How many more times to look for an injected fault's effect if none was seen during its planned duration.
+
+Some effects show up late.
+"""
 SLOW_S = 0.2
-"""An operation counts as slow only if it takes longer than this many seconds."""
+"""The minimum latency, in seconds, at which an operation is reported as slowed down by an injected fault."""
 SLOW_FACTOR = 5
-"""An operation counts as slow only if it takes more than this many times the median latency."""
+"""An operation is reported as slowed down by a fault only if its latency exceeds this multiple of the median."""
 
 
 class FaultSchedule:
@@ -126,7 +139,10 @@ class FaultSchedule:
             fault.slow_operations = sum(timing.end_s - timing.start_s > limit_s for timing in overlapping)
 
     def _plan_lane(self, lane: Sequence[type[Fault]], seed: int) -> list[Fault]:
-        """Plan one lane: each requested fault once in random order, repeated until the run's duration is filled."""
+        """Plan the sequence of faults for one category, such as outages or membership changes.
+
+        Each requested fault occurs once in random order, and this repeats until the test's duration is filled.
+        """
         chosen = [kind for kind in lane if kind.name in self._kinds]
         rng = random.Random(f"{seed}/{','.join(kind.name for kind in chosen)}")
         planned: list[Fault] = []
@@ -180,7 +196,10 @@ class FaultSchedule:
             fault.end_s = time.monotonic()
 
     async def _wait_for_recovery(self, fault: Fault) -> None:
-        """Wait until a fault's victims are ready. Give up after a timeout, since other faults may keep them unready."""
+        """Wait until the nodes that a fault targeted are ready again.
+
+        Give up after a timeout, because other faults may keep those nodes unready.
+        """
         try:
             await self._cluster.wait_ready(fault.victims, RECOVERY_TIMEOUT_S)
         except NodeExited:

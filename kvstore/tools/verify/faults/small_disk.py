@@ -13,11 +13,14 @@ from pathlib import Path
 from kvstore.tools.local.node_process import die_with_parent_hook
 
 DISK_BYTES_MIN = 48 << 20
-"""The base size of the small disk, which holds a node's initial files."""
+"""The base size of the small file system that the disk-full fault fills. It fits a node's initial files."""
 DISK_BYTES_PER_STEP = 2 << 10
-"""The space added for each workload step of the run, so that the workloads alone do not fill the disk."""
+"""How much the file system for the disk-full fault is enlarged for each planned workload iteration.
+
+The extra space keeps the test's ordinary writes from filling the file system.
+"""
 DISK_BYTES_MAX = 512 << 20
-"""The upper limit on the size of the small disk, which is held in memory."""
+"""The maximum size of the in-memory file system that the disk-full fault fills."""
 READY = b"mounted\n"
 """The line that the helper process prints once it has mounted the disk."""
 TOOLS = ("unshare", "nsenter", "setpriv", "mount", "sh")
@@ -33,10 +36,13 @@ class SmallDisk:
     """
 
     def __init__(self, directory: Path, steps: int) -> None:
-        """Size the disk so that a run of `steps` workload steps does not fill it. Call `mount` before using it."""
+        """Choose a file system size that `steps` workload iterations do not fill.
+
+        Call `mount` before using the disk.
+        """
         self._bytes = min(DISK_BYTES_MIN + steps * DISK_BYTES_PER_STEP, DISK_BYTES_MAX)
         self.directory = directory
-        """The mount point, as seen by processes inside the namespace."""
+        """The mount point of the small test file system, as seen by processes inside its mount namespace."""
         self._holder: asyncio.subprocess.Process | None = None
 
     async def mount(self) -> None:
@@ -68,7 +74,7 @@ class SmallDisk:
 
     @property
     def external_path(self) -> Path:
-        """The path through which processes outside the namespace reach the disk."""
+        """The path through which processes outside its mount namespace reach the small test file system."""
         assert self._holder is not None
         return Path(f"/proc/{self._holder.pid}/root{self.directory}")
 

@@ -1,8 +1,8 @@
-"""Workloads for atomic operations that the nodes evaluate, and that must not be applied twice.
+"""Test workloads for atomic operations, which the nodes must not apply twice.
 
 - incr: Increments counters that have an upper limit. Each increment must return a different sum.
-- repeat: Sends one request with one idempotency key to several nodes at once, and again later. Some of the idempotency
-  keys are request ids.
+- repeat: Sends one request with one idempotency key to several nodes at once, and again later. Some of these keys are
+  request ids, the idempotency keys that the client generates from a node's clock.
 """
 
 from __future__ import annotations
@@ -23,27 +23,39 @@ from kvstore.tools.verify.workloads.worker import Completion, RotatingKeyWorkloa
 from kvstore.values import Append, Incr, Value, Written
 
 READ_SHARE = 0.1
-"""The fraction of the incr workload's steps that read the counter."""
+"""The fraction of the increment workload's iterations that read the counter instead of incrementing it."""
 BY_MAX = 5
 """The largest amount that one increment adds."""
 SUM_MAX = 450
 """The upper limit of a counter. A counter reaches it shortly before the workload moves on to the next key."""
 BURST_SHARE = 0.1
-"""The fraction of steps that send several increments at once, which the client combines into one HTTP request."""
+"""The fraction of workload iterations that send several increments at once.
+
+The client combines those increments into one HTTP request.
+"""
 BURST_CALLS = 4
-"""The number of concurrent increments in a burst."""
+"""How many increments the workload sends at once when it tests the client's batching."""
 REQUEST_ID_SHARE = 0.5
-"""The fraction of single-key requests that use a request id as their idempotency key."""
+"""The fraction of single-key test requests whose idempotency key is a request id made from a node's clock.
+
+The other requests use an arbitrary string, as an application would.
+"""
 REQUEST_ID_REPLAY_S = 10.0
-"""How long a request with a request id may be replayed. A busy key keeps the request in its log for twice as long."""
+"""For how long the workload may resend a request whose idempotency key is a client-generated request id.
+
+Even for a frequently written key, the nodes remember such a request for twice as long.
+"""
 CLOCK_TIMEOUT_S = 0.5
-"""The timeout of the request that reads a node's clock in order to create a request id."""
+"""The timeout for reading a node's clock, from which the workload generates an idempotency key."""
 REPLAY_SHARE = 0.5
-"""The fraction of steps that replay an earlier request."""
+"""The fraction of workload iterations that resend an earlier request with the same idempotency key."""
 REPLAYABLE_MAX = 20
-"""How many of its most recent requests a worker keeps for replay."""
+"""How many recent requests a test client keeps, in order to resend them with the same idempotency key."""
 REPLAY_S = 300.0
-"""How long a request with an ordinary idempotency key may be replayed. Nodes keep its record for twice as long."""
+"""For how long the workload may resend a request with an application-chosen idempotency key.
+
+The nodes remember such a request for twice as long.
+"""
 
 
 class IncrementWorkload(RotatingKeyWorkload):
@@ -84,10 +96,10 @@ class _ReplayableRequest:
 
 
 class IdempotencyWorkload(RotatingKeyWorkload):
-    """Sends each request several times with the same idempotency key.
+    """A test workload that sends each request several times with the same idempotency key.
 
-    Some requests append to a list, which is checked as a set, so a second application shows up as a duplicate element.
-    The other requests write a second key, and only their responses are compared.
+    Some requests append a unique element to a list, so a request that is applied twice shows up as a duplicate. The
+    other requests write a second key, and the test only checks that all attempts get the same response.
     """
 
     name = "repeat"
@@ -95,7 +107,7 @@ class IdempotencyWorkload(RotatingKeyWorkload):
     picks_node = True
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Send a new request twice at the same time, or replay an earlier request."""
+        """Send a new request twice at the same time, or resend an earlier one, with an unchanged idempotency key."""
         now_s = asyncio.get_running_loop().time()
         rng = worker.rng
         before = worker.memory.get("sent", [])[-REPLAYABLE_MAX:]
@@ -135,7 +147,10 @@ class IdempotencyWorkload(RotatingKeyWorkload):
         )
 
     async def _new_request_id(self, worker: WorkloadClient) -> str | None:
-        """Make a request id from a node's clock. Return None if the node does not respond or does not support ids."""
+        """Generate a request id, which is an idempotency key that is based on a node's clock.
+
+        Return None if the node does not respond or does not support request ids.
+        """
         if (nodes := self._members.nodes) is None:
             return None
         endpoint = worker.rng.choice(nodes.endpoints)
@@ -172,7 +187,10 @@ class IdempotencyWorkload(RotatingKeyWorkload):
 
 
 def _comparable_result(result: object) -> object:
-    """Convert a result for the history. Replica counts are omitted, because they may differ in a replay."""
+    """Convert a response to a form in which two attempts of the same request can be compared.
+
+    Replica counts are omitted, because they may differ between attempts.
+    """
     match result:
         case list():
             return [*map(_comparable_result, result)]

@@ -18,7 +18,7 @@ AMOUNT_MAX = 60
 BALANCE_MIN = -100
 """The lowest allowed balance. It is negative because accounts start as absent keys, which count as 0."""
 AUDIT_SHARE = 0.1
-"""The fraction of steps that are audits instead of transfers."""
+"""The fraction of the bank workload's iterations that read all accounts instead of making a transfer."""
 COMPARE_SHARE = 0.4
 """The fraction of transfers that read the balances and write them conditionally, instead of using increments."""
 IDEMPOTENT_SHARE = 0.5
@@ -26,7 +26,11 @@ IDEMPOTENT_SHARE = 0.5
 
 
 class BankWorkload(RotatingKeyWorkload):
-    """Runs transfers and audits. Each transfer also appends its name to the ledger key of its source account."""
+    """A test workload that transfers money between accounts in transactions, and reads all accounts at once.
+
+    Each transfer also appends its unique name to a ledger key of its source account, so that the balances can be
+    checked.
+    """
 
     name = "bank"
     share = 0.3
@@ -34,7 +38,7 @@ class BankWorkload(RotatingKeyWorkload):
     backoff_steps = 8
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Run one transfer or one audit."""
+        """Make one transfer between two accounts, or read all accounts in one transaction."""
         bank = self.next_key()
         rng = worker.rng
         if rng.random() < AUDIT_SHARE:
@@ -48,7 +52,7 @@ class BankWorkload(RotatingKeyWorkload):
         await worker.call(OperationKind.TRANSFER, bank, request, **fields)
 
     async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
-        """Audit the bank named `key` by reading all its balances and ledgers in one transaction."""
+        """Read all balances and transfer logs of the simulated bank named `key` in one transaction."""
         return await worker.call(OperationKind.AUDIT, key, partial(_audit, worker, key), dict, min=BALANCE_MIN)
 
 

@@ -26,9 +26,15 @@ WEAK_LEVELS: tuple[Consistency, ...] = ("weak", "eventual")
 KEYS_AT_ONCE = 3
 """The number of keys that a workload uses at a time. It is small, so that workers contend for them."""
 READ_FIRST_SHARE = 0.7
-"""The fraction of compare-and-sets that read the key first. The others expect an old value and should usually fail."""
+"""The fraction of the workload's compare-and-sets that read the key first.
+
+The others expect an outdated value, and should usually fail.
+"""
 CONVERGENCE_TIMEOUT_S = 60.0
-"""How long replicas may take to converge after healing. Anti-entropy runs every few seconds, and hints are faster."""
+"""How long replicas may take to converge after all injected faults have ended.
+
+Anti-entropy repair runs every few seconds, and hinted handoff is faster still.
+"""
 POLL_EVERY_S = 0.5
 """The interval at which replicas are compared while waiting for them to converge."""
 
@@ -47,9 +53,9 @@ class RegisterWorkload(Workload):
         OperationKind.PUT: 0.2,
         OperationKind.DELETE: 0.05,
     }
-    """The probability of each kind of operation in a step."""
+    """The probability with which the workload chooses each kind of operation."""
     calls_per_key = 60
-    """The average number of steps on a key before the workload moves on to new keys."""
+    """The average number of operations on a key before the workload moves on to new keys."""
     _calls = 0
 
     async def step(self, worker: WorkloadClient) -> None:
@@ -76,7 +82,7 @@ class RegisterWorkload(Workload):
         return self._key(self._calls - 1, worker.rng.randrange(KEYS_AT_ONCE))
 
     def _key(self, calls: int, index: int) -> str:
-        """Return the name of the key with the given index among the keys in use after `calls` steps."""
+        """Return the name of one of the keys that the workload uses once it has run `calls` operations."""
         return f"{self._prefix}{self.name}-{calls // (KEYS_AT_ONCE * self.calls_per_key)}-{index}"
 
     def _all_keys(self) -> list[str]:
@@ -160,7 +166,10 @@ async def _version_fields(version: Any) -> dict[str, Any]:
 
 
 async def read(worker: WorkloadClient, key: str, level: Consistency = "strong") -> Completion[Value | None]:
-    """Read a key and record the operation. The worker remembers a strong read's result for its next compare-and-set."""
+    """Read a key and record the operation in the history.
+
+    The test client remembers the result of a strong read for its next compare-and-set.
+    """
     kind = OperationKind.READ if level == "strong" else OperationKind.WEAK_READ
     completion = await worker.call(
         kind, key, lambda: worker.client.get(key, consistency=level), read_fields, level=level
@@ -185,10 +194,10 @@ async def delete(worker: WorkloadClient, key: str, level: Consistency) -> Comple
 
 
 async def compare_and_set(worker: WorkloadClient, key: str, value: str) -> Completion[Written]:
-    """Write a key if it still has the value that the worker last read, or is absent if the worker has read no value.
+    """Write a key on the condition that it is unchanged since the test client last read it.
 
-    The request compares versions, but the history records the expected value. The two are equivalent, because written
-    values are unique.
+    If the client has read no value, the key must be absent. The request compares versions, but the history records the
+    expected value. The two are equivalent, because written values are unique.
     """
     if worker.rng.random() < READ_FIRST_SHARE:
         await read(worker, key)
@@ -209,9 +218,9 @@ def read_fields(value: Value | None) -> dict[str, str | None]:
 
 
 COUNTERS = 2
-"""The number of counters. It is small, so that increments often conflict."""
+"""The number of counters in the counter workload. It is small, so that increments often conflict."""
 COUNTER_READ_SHARE = 0.3
-"""The fraction of steps that read a counter instead of incrementing it."""
+"""The fraction of the counter workload's iterations that read a counter instead of incrementing it."""
 ATTEMPTS_MAX = 30
 """The most compare-and-set attempts for one increment. After that, the increment is recorded as a conflict."""
 
@@ -260,7 +269,10 @@ async def increment(client: AsyncClient, key: str) -> None:
 
 LEVELS: tuple[Consistency, ...] = ("strong", "weak", "eventual")
 SET_READ_SHARE = 0.02
-"""The fraction of steps that read the strong set. The other sets guarantee nothing until the end of the run."""
+"""The fraction of the set workload's iterations that read the strongly consistent set.
+
+The weak and eventual sets guarantee nothing until the end of the test, so they are read only then.
+"""
 
 
 class SetWorkload(Workload):
@@ -269,7 +281,7 @@ class SetWorkload(Workload):
     name = "set"
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Add an element to one of the sets, or occasionally read the strong set."""
+        """Add an element to one of the workload's sets, or occasionally read the strongly consistent set."""
         if worker.rng.random() < SET_READ_SHARE:
             await self._read(worker, "strong")
             return
@@ -280,7 +292,11 @@ class SetWorkload(Workload):
         await worker.call(OperationKind.ADD, name, request, write_fields, value=element, level=level)
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """Yield a read of each set. Each is a strong listing, which also returns the weak writes that arrived."""
+        """Yield a final read of each set.
+
+        Each read is a strongly consistent key listing, which also returns the elements that were added with weak
+        writes.
+        """
         return (self._read(worker, level) for level in LEVELS)
 
     def _set(self, level: str) -> str:

@@ -72,11 +72,14 @@ class LockWorkload(Workload):
 CANDIDATES = 4
 """The number of proposals in each vote."""
 READ_SHARE = 0.25
-"""The fraction of the vote workload's steps that read a result instead of proposing a candidate."""
+"""The fraction of the vote workload's iterations that read a result instead of proposing a candidate."""
 
 
 class VoteWorkload(Workload):
-    """Runs one vote after another. Votes cannot be deleted, so they remain after the run under the run's prefix."""
+    """A test workload that runs one vote (a one-time choice among proposed candidates) after another.
+
+    Votes cannot be deleted, so they remain in the store after the test, under the test's key prefix.
+    """
 
     name = "vote"
 

@@ -1,4 +1,7 @@
-"""The session workload: weak reads and writes, each sent to a random node with the latest KV-Session header."""
+"""The session workload, which tests read-your-writes and monotonic reads across nodes.
+
+Each weak read or write goes to a random node, and carries the KV-Session header from the client's previous response.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +20,20 @@ from kvstore.tools.verify.workloads.worker import Workload, WorkloadClient
 from kvstore.values import Consistency
 
 WRITE_SHARE = 0.3
-"""The fraction of steps that write instead of reading."""
+"""The fraction of the session workload's requests that are writes."""
 
 
 class SessionWorkload(Workload):
-    """Runs one session per worker. The workers share a few keys, so each also reads the writes of the others."""
+    """A test workload in which each client has its own read-your-writes session.
+
+    The clients share a few keys, so each also reads the writes of the others.
+    """
 
     name = "session"
     picks_node = True
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Send one weak or eventual read or write to a random member, as part of the worker's session."""
+        """Send one weak or eventual read or write to a random node, within the client's read-your-writes session."""
         key = f"{self._prefix}session-{worker.rng.randrange(KEYS_AT_ONCE)}"
         level = worker.rng.choice(WEAK_LEVELS)
         member = worker.rng.choice(list(self._members.clients))
@@ -51,7 +57,7 @@ class SessionWorkload(Workload):
 async def _send_with_client(
     client: AsyncClient, worker: WorkloadClient, key: str, value: str | None, level: Consistency
 ) -> dict[str, Any]:
-    """Write `value`, or read the key if `value` is None, through a session of the Python client."""
+    """Write `value`, or read the key if `value` is None, in a read-your-writes session of the Python client."""
     session = client.session(worker.memory.get(HEADER), consistency=level)
     try:
         return read_fields(await session.get(key)) if value is None else write_fields(await session.put(key, value))
@@ -62,9 +68,9 @@ async def _send_with_client(
 async def _send_with_header(
     nodes: Nodes, member: str, worker: WorkloadClient, key: str, value: str | None, level: Consistency
 ) -> dict[str, Any]:
-    """Write `value`, or read the key if `value` is None, with a plain HTTP request.
+    """Write `value`, or read the key if `value` is None, with a plain HTTP request that carries KV-Session.
 
-    The node updates the session header, as it does for programs that do not use the Python client.
+    The node returns the updated KV-Session header, as it does for programs that do not use the Python client.
     """
     headers = {HEADER: worker.memory.get(HEADER, NEW)}
     if value is None:

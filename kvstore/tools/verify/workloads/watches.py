@@ -27,7 +27,7 @@ from kvstore.tools.verify.workloads.worker import WorkloadClient
 from kvstore.values import Compare, Put, Value
 
 TRANSACTION_SHARE = 0.3
-"""The fraction of steps that write in a transaction."""
+"""The fraction of the watch workload's writes that are made in a transaction."""
 REJECTED_SHARE = 0.5
 """The fraction of transactions that have a false condition. Their writes must not produce a watch event."""
 DELIVERY_TIMEOUT_S = 30.0
@@ -37,7 +37,10 @@ RETRY_S = 0.2
 
 
 class WatchWorkload(RegisterWorkload):
-    """Writes keys while watching them. It moves on to new keys often, because each key tests only one final state."""
+    """A test workload that writes keys while watching them.
+
+    It moves on to new keys often, because delivery of the final value can be checked only once per key.
+    """
 
     name = "watch"
     weights = {OperationKind.PUT: 0.4, OperationKind.CAS: 0.2, OperationKind.DELETE: 0.2, OperationKind.WEAK_PUT: 0.2}  # noqa: RUF012
@@ -62,8 +65,9 @@ class WatchWorkload(RegisterWorkload):
             await super().step(worker)
 
     async def finish(self, worker: WorkloadClient) -> bool:
-        """Read each key until the worker's watch has delivered the same value or the timeout passes, and record the
-        read.
+        """Check that the watch has caught up, by reading each key and recording the read in the history.
+
+        Each read is repeated until the watch has delivered the same value, or until a timeout passes.
         """
         end_s = time.monotonic() + DELIVERY_TIMEOUT_S
         while "watch" not in worker.memory:
@@ -90,7 +94,10 @@ class WatchWorkload(RegisterWorkload):
 
 
 async def _transact(worker: WorkloadClient, key: str, value: str) -> None:
-    """Write a key in a transaction whose condition on another key may fail after the written key is already locked."""
+    """Write a key in a transaction that also has a condition on another key.
+
+    The condition may fail after the written key is already locked, and the watch must then deliver no event.
+    """
     compare = [Compare(f"{key}/never", exists=worker.rng.random() < REJECTED_SHARE)]
     try:
         await worker.client.txn([Put(key, value)], compare)

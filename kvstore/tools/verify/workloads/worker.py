@@ -54,20 +54,23 @@ class OperationTiming:
     start_s: float
     end_s: float
     node: str | None
-    """The node that the worker is pinned to, or None if the worker fails over between nodes."""
+    """The only node that the test client sends requests to, or None if the client fails over between nodes."""
     outcome: Outcome
 
 
 @dataclass
 class RunJournal:
-    """The state that all workers of a run share: the history recorder, operation timings and a number sequence."""
+    """The state that all test clients of a verification run share.
+
+    It holds the history recorder, the timings of the operations and a source of unique numbers.
+    """
 
     recorder: Recorder
     timings: list[OperationTiming] = field(default_factory=list)
     unknown: int = 0
     """The number of operations whose outcome is unknown."""
     numbers: Iterator[int] = field(default_factory=lambda: count(1))
-    """A source of unique numbers, used for process ids and for written values."""
+    """A source of unique numbers, used for the clients' ids in the history and for written values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +87,11 @@ class Completion(Generic[T]):
 
 
 FinalReads = Iterable[Awaitable[Completion[Any]]]
-"""The reads that a worker runs one after another at the end of a run."""
+"""The reads with which a test client captures the final state of its keys at the end of a verification run."""
 
 
 class WorkloadClient:
-    """A worker: one client of a workload. It runs one operation at a time and records each in the history."""
+    """A test client, or worker, that runs one operation at a time and records each in the history."""
 
     def __init__(
         self,
@@ -128,20 +131,23 @@ class WorkloadClient:
         self.last_failed = False
         """True if the worker's last operation failed or had an unknown outcome."""
         self.memory: dict[str, Any] = {}
-        """Per-worker state that the workload keeps between steps."""
+        """The state that a workload keeps for this test client from one iteration to the next."""
 
     def new_value(self) -> str:
         """Return a value that is unique in the run, so that a read identifies the write that it saw."""
         return str(next(self._journal.numbers))
 
     def fork(self) -> WorkloadClient:
-        """Return a worker with the same connection but a new process id, for running a concurrent operation."""
+        """Return a test client that shares this client's connection but has its own id in the history.
+
+        A concurrent operation needs its own id, because each id may have only one operation in flight.
+        """
         forked = copy.copy(self)
         forked.process = next(self._journal.numbers)
         return forked
 
     def record_event(self, watcher: int, key: str, value: str | None, version: str) -> None:
-        """Record in the history that the process `watcher` received a watch event."""
+        """Record in the history that the client with the id `watcher` received a watch event."""
         call = self._journal.recorder.begin(watcher, OperationKind.EVENT, key, workload=self._workload, watcher=watcher)
         self._journal.recorder.end(call, Outcome.OK, value=value, version=version)
 
@@ -190,7 +196,10 @@ class WorkloadClient:
 
 
 def classify_error(error: KvstoreError, kind: OperationKind) -> tuple[Outcome, dict[str, Any]]:
-    """Return the outcome that an error proves, and the fields to record. Without proof, the outcome is unknown."""
+    """Return the outcome (conflict, fail or unknown) to record in the history for a failed request, and its fields.
+
+    The outcome is unknown unless the error proves that the request was not applied.
+    """
     fields: dict[str, Any] = {"error": error.code}
     if kind in READS:
         return Outcome.FAIL, fields
@@ -216,18 +225,28 @@ class MemberClients:
 
 
 class Workload(ABC):
-    """Base class of the workloads. Workers repeat `step` during the run, and call `finish` after faults are healed."""
+    """Base class of the test workloads.
+
+    Each test client calls `step` repeatedly while faults are injected, and then calls `finish` once after the faults
+    have ended.
+    """
 
     name: str
     """The workload's name in the `--workload` option."""
     share = 1.0
-    """The workload's weight when the total rate is divided. It is lower if a step needs many round trips."""
+    """The workload's weight when the total request rate is divided among the workloads.
+
+    The weight is lower if one iteration of the workload needs many round trips.
+    """
     group_size: int | None = None
-    """How many workers share one set of keys. Further workers get other keys. None means that all workers share."""
+    """How many test clients share one set of keys. Further clients get other keys. None means no limit."""
     backoff_steps = 0
-    """About how many steps a worker skips after a failure, since a history with only timeouts proves nothing."""
+    """About how many iterations a test client skips after a failed request.
+
+    Without a pause, the history could fill up with timeouts, which prove nothing.
+    """
     picks_node = False
-    """True if the workload chooses a node for each request, so that its workers are not pinned to a node."""
+    """True if the workload chooses a node for each request, instead of giving each test client a fixed node."""
 
     def __init__(self, prefix: str, members: MemberClients) -> None:
         """Create a workload whose keys, locks and votes all have names that start with `prefix`."""
@@ -239,11 +258,14 @@ class Workload(ABC):
         """Run one operation or a few related ones. Errors of the store are recorded in the history, never raised."""
 
     def background_tasks(self, worker: WorkloadClient) -> Iterable[Coroutine[Any, Any, None]]:
-        """Return coroutines that run alongside a worker's steps and are cancelled after the final reads."""
+        """Return coroutines, such as watches, that run alongside a test client's operations until the test ends."""
         return ()
 
     async def finish(self, worker: WorkloadClient) -> bool:
-        """Run one worker's final reads after all faults are healed. Stop and return False if a read fails."""
+        """Read the final state of the workload's keys after all faults have ended.
+
+        Stop and return False if a read fails.
+        """
         for read in self.final_reads(worker):
             if not (await read).is_ok:
                 return False
@@ -264,7 +286,7 @@ class RotatingKeyWorkload(Workload):
     _steps = _finished = 0
 
     def next_key(self) -> str:
-        """Count one step and return the key that the step should use."""
+        """Return the key for the workload's next operation. The key changes after every `steps_per_key` calls."""
         self._steps += 1
         return self._key((self._steps - 1) // self.steps_per_key)
 
@@ -273,7 +295,10 @@ class RotatingKeyWorkload(Workload):
         """Read the state of `key` and record the read in the history."""
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """Yield one read for each key that was used. The workers share the keys, so each key is read only once."""
+        """Yield one final read for each key that the workload used.
+
+        The test clients divide the keys among themselves, so each key is read only once.
+        """
         while self._finished * self.steps_per_key < self._steps:
             self._finished += 1
             yield self.read_key(worker, self._key(self._finished - 1))

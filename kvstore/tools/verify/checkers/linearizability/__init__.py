@@ -1,5 +1,6 @@
 """The search for a linearization of one key's operations: a sequential order that explains every response.
 
-translation.py turns operations into steps (steps.py), and search.py orders the steps. Start reading at search.py. The
-other modules precompute data for the search. Nothing in this package uses a clock or does I/O.
+Start reading at search.py, which tries possible orders. translation.py first reduces each operation to the key states
+that it requires and writes (the class `Step` in steps.py). The other modules precompute data for the search. Nothing in
+this package uses a clock or does I/O.
 """

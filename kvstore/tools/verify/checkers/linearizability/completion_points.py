@@ -1,6 +1,7 @@
-"""Precomputed tables that tell the linearizability search which steps are in flight at each completion.
+"""Precomputed tables that tell the linearizability search which operations are running whenever one completes.
 
-Sets of steps are stored as bit masks. A *position* is an index into the definite steps sorted by completion.
+Sets of operations are stored as bit masks. In this module, a *position* is an index into the list of completed
+operations, sorted by completion time.
 """
 
 from __future__ import annotations
@@ -12,58 +13,77 @@ from typing import Final, NamedTuple
 from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step
 
 LOOKAHEAD_READS: Final = 4
-"""How many upcoming reads the search compares an appended text with. Looking further ahead rarely prunes more."""
+"""How many later reads the linearizability search checks to rule out a wrong order of appends early.
+
+Checking more reads rarely rules out more orders.
+"""
 
 
 class CompletionPoint(NamedTuple):
-    """The steps that are in flight just before one completion. The search may linearize any of them at this point."""
+    """The operations that are in flight at the moment just before one operation completes.
+
+    At that moment, the linearizability search may choose any of them as the next operation to take effect.
+    """
 
     completing: int
-    """The bit of the step that completes here. The search must linearize that step before it moves on."""
-    exact_observers: Mapping[State, int]
-    """For each state, the bits of the observers in flight that accept only that state."""
-    observers: tuple[tuple[int, frozenset[State]], ...]
-    """The bit and the accepted states of each observer in flight that does not accept exactly one state."""
-    changes: tuple[InFlightChange, ...]
-    """The definite changes in flight, ordered by completion."""
-    sources: Mapping[State, int]
-    """For each state, the bits of the definite changes in flight that write that state."""
-    unobserved: int
-    """The bits of the blind definite changes in flight that write the state UNOBSERVED."""
-    available: int
-    """The bits of the optional changes that were invoked before this completion."""
-    resets: int
-    """The bits of the definite changes in flight that replace the register's value instead of appending to it."""
-    upcoming_reads: tuple[tuple[int, str, int], ...]
-    """In a history with appends, the next reads that complete before another replacing write is invoked.
+    """The mask bit of the operation that completes at this moment.
 
-    Each entry has the read's bit (0 if it is not in flight yet), the text that it returned, and the position of its
-    completion.
+    The linearizability search must add that operation to its sequential order before it moves on in time.
+    """
+    exact_observers: Mapping[State, int]
+    """For each state of the key, a bit mask of the in-flight reads whose result matches only that state."""
+    observers: tuple[tuple[int, frozenset[State]], ...]
+    """The in-flight reads whose result matches several states of the key, or none.
+
+    Each item holds the read's mask bit and the matching states.
+    """
+    changes: tuple[InFlightChange, ...]
+    """The in-flight writes that are known to take effect, sorted by completion time."""
+    sources: Mapping[State, int]
+    """For each state of the key, a bit mask of the in-flight writes that are known to produce that state."""
+    unobserved: int
+    """A bit mask of the in-flight, unconditional writes that succeed but whose value no operation ever sees."""
+    available: int
+    """A bit mask of the writes that have started by this moment, and that may take effect later or never."""
+    resets: int
+    """A bit mask of the in-flight writes that are known to replace the key's value instead of appending to it."""
+    upcoming_reads: tuple[tuple[int, str, int], ...]
+    """The next few reads of a key that receives appends, up to the start of the next write that replaces the value.
+
+    The linearizability search uses these reads to rule out a wrong order of appends early. Each item holds the read's
+    mask bit (0 if the read has not started yet), the text that it returned, and its index in completion order.
     """
 
 
 class InFlightChange(NamedTuple):
-    """A definite change that has been invoked but has not completed at some completion point."""
+    """A successful write that has started but not yet completed at a given moment of the recorded history."""
 
     bit: int
     position: int
-    """The position of the change's completion among all completions."""
+    """The index of the write among the key's operations, sorted by completion time."""
     effect_id: int
-    """A number shared by all changes that accept the same states and write the same state."""
+    """An id shared by interchangeable writes, which have the same precondition and write the same value."""
     step: Step
 
 
 class SlottedStep(NamedTuple):
-    """A definite step, with the bit that represents it in the search's bit masks while it is in flight."""
+    """A completed operation, with the bit that stands for it in the bit masks of the linearizability search.
+
+    The bit belongs to the operation only while the operation is in flight.
+    """
 
     bit: int
     first_point: int
-    """The index of the first completion point at which the step is in flight."""
+    """The number of operations on the key that had completed when this operation started."""
     step: Step
 
 
 def group_by_effect(optional: Sequence[Step]) -> list[tuple[Step, int]]:
-    """Group optional changes that have the same effect. Return one step of each group with the group's bit mask."""
+    """Group the writes that have the same precondition and write the same value.
+
+    `optional` holds the writes that may or may not have taken effect. For each group, the result has one of its writes
+    and a bit mask of all its writes.
+    """
     effects: dict[tuple[object, ...], tuple[Step, int]] = {}
     for index, step in enumerate(optional):
         effect = _effect(step)
@@ -78,10 +98,11 @@ def _effect(step: Step) -> tuple[object, ...]:
 def build_completion_points(
     definite: Sequence[Step], optional: Sequence[Step], appends: bool
 ) -> tuple[list[CompletionPoint], list[SlottedStep]]:
-    """Return a CompletionPoint and a SlottedStep for each definite step, both in completion order.
+    """Precompute which operations are in flight whenever one completes, for the linearizability search.
 
-    A step's bit is reused after the step completes, so the bit masks grow with concurrency and not with the length of
-    the history.
+    Return one CompletionPoint and one SlottedStep for each completed operation, both in completion order. Sets of
+    operations are bit masks, and a bit is reused after its operation completes. The masks therefore grow with the
+    number of concurrent operations, and not with the length of the history.
     """
     completing = sorted(definite, key=lambda step: step.completed or 0)
     position_of = {step.invoked: position for position, step in enumerate(completing)}
@@ -143,7 +164,10 @@ def build_completion_points(
 def _upcoming_reads(
     definite: Sequence[Step], optional: Sequence[Step], completing: Sequence[Step]
 ) -> dict[int, list[tuple[Step, str, int]]]:
-    """Map each completion to the next reads that complete before another replacing write is invoked."""
+    """For each moment at which an operation completes, list the next few reads of a key that receives appends.
+
+    A list stops at the start of the next write that replaces the whole value.
+    """
     if any(step.appends is None for step in optional):
         return {}
     resets = sorted(step.invoked for step in definite if step.target is not None)

@@ -1,16 +1,16 @@
-"""Detection of linearizability violations that can be found without a search.
+"""Detection of linearizability violations that can be found without trying different orders of the operations.
 
-Suppose that only one change can have written a state in time for the steps that observed it. Then the change and those
-observers are consecutive in every linearization, with no step of another state between them. So the register held the
-state from the first completion among them until the last invocation among them. That interval is the state's *zone*
-(Gibbons and Korach, "Testing shared memories", 1997). Three rules follow:
+Suppose that only one write can have produced the value that some reads returned. Then the key must have held that value
+from the first completion among those operations (the write and the reads) until the last start among them. That time
+interval is called the value's *zone* (Gibbons and Korach, "Testing shared memories", 1997). A linearizable history
+follows three rules:
 
-- Two zones do not overlap.
-- No operation on another state begins and ends inside a zone.
-- No observer of the state completes before the change is invoked.
+- The zones of two values do not overlap.
+- No operation that reads or writes a different value starts and ends inside a zone.
+- No read of a value completes before the write of that value starts.
 
-With many concurrent operations, a search would try all orders of the unrelated operations before it noticed that one of
-these rules is broken.
+Checking these rules first saves time. With many concurrent operations, a search would try all orders of the unrelated
+operations before it noticed that a rule is broken.
 """
 
 from __future__ import annotations
@@ -27,28 +27,35 @@ class Contradiction(NamedTuple):
     """A set of operations whose recorded results cannot all be correct."""
 
     position: int
-    """The position of the completion by which the history is certainly not linearizable."""
+    """The index, in completion order, of the operation by which the history is certainly not linearizable."""
     invoked: frozenset[int]
-    """The contradicting operations, identified by the positions of their invocations."""
+    """The operations that contradict each other, each identified by the index of its start event in the history."""
 
 
 class _Zone(NamedTuple):
-    """An interval of event positions during which the register must have held one particular state."""
+    """A time interval during which a key must have held one particular value, judging by the recorded operations.
+
+    `begin` and `end` are indexes of events in the history.
+    """
 
     begin: int
     end: int
     position: int
-    """The position of the latest completion that the zone is derived from."""
+    """The index, in completion order, of the last read that proves the key held its value during this interval."""
     invoked: frozenset[int]
-    """The operations that the zone is derived from, identified by the positions of their invocations."""
+    """The operations that prove the key held its value during this interval.
+
+    Each is identified by the index of its start event in the history.
+    """
 
 
 def find_contradiction(
     completing: Sequence[Step], optional: Sequence[Step], initial_states: Collection[State]
 ) -> Contradiction | None:
-    """Return the earliest contradiction that the zone rules reveal, or None if only a search can decide.
+    """Return the earliest linearizability violation that is evident without trying orders of the operations.
 
-    `completing` holds the definite steps in completion order.
+    An example is a read that completed before the write of its value started. None means that only a full search can
+    decide. `completing` holds the completed operations in completion order.
     """
     needs: dict[State, list[int]] = defaultdict(list)
     sources: dict[State, list[Step]] = defaultdict(list)
@@ -84,7 +91,11 @@ def find_contradiction(
 def _build_zone(
     observed: Sequence[int], change: Step | None, completing: Sequence[Step], completions: Sequence[int]
 ) -> _Zone:
-    """Return the zone of a state, given its observers and the change that wrote it (None for the initial state)."""
+    """Return the time interval during which a key must have held one value.
+
+    `observed` identifies the operations that saw the value. `change` is the write that produced the value, or None for
+    the key's initial value.
+    """
     last = max(observed, key=lambda position: completing[position].invoked)
     end = completing[last].invoked
     if change is None:
@@ -100,9 +111,11 @@ def _build_zone(
 def _operations_inside_zones(
     zones: Mapping[State, _Zone], completing: Sequence[Step], completions: Sequence[int]
 ) -> list[Contradiction]:
-    """Return a contradiction for each zone that contains a whole operation on another state.
+    """Find operations that read or wrote one value at a time when the key must have held a different value.
 
-    A blind change is preferred to an operation that depends on a state, because it is easier to explain.
+    `zones` gives, for each value, the time interval during which the key must have held it. An operation on a different
+    value that starts and ends inside such an interval violates linearizability. One such operation is reported per
+    interval, preferably an unconditional write, because that is the easiest to explain.
     """
     found = []
     for state, zone in zones.items():

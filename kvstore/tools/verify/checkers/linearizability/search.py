@@ -1,38 +1,39 @@
-"""The search for a linearization of one register's operations, by Wing and Gong's algorithm with Lowe's memoization.
+"""The search for a linearization of one key's operations, by Wing and Gong's algorithm with Lowe's memoization.
 
 A history is linearizable (Herlihy and Wing, 1990) if each operation can be taken to happen at one instant between its
-invocation and its completion. The search (Wing and Gong, 1993) builds a linearization from the front and backtracks. It
-remembers each pair of linearized operations and register state that it has visited (Lowe, 2017), because the path to
-such a configuration does not matter. steps.py defines the terms definite, optional, change, observer and blind.
+start and its completion. The search (Wing and Gong, 1993) builds such a sequential order one operation at a time, and
+backtracks when a recorded result does not fit. A *configuration* is the set of operations ordered so far, together with
+the key's resulting state. The path to a configuration does not matter, so the search visits each one only once (Lowe,
+2017).
 
-Seven optimizations keep the search small. None of them can discard the only linearization.
+Below, a *read* is any operation that only observes the key. An *optional write* may take effect at any time after its
+start or never, as a write that timed out does. Seven optimizations keep the search small. None of them can discard the
+only valid order.
 
-1. *Sliding window.* A configuration stores the number of completions passed and one bit per operation in flight,
-   instead of one bit per operation. A history with little concurrency therefore takes linear time, however long it is.
-2. *An observer that accepts the current state is linearized at once.* In a linearization that has the observer later,
-   it can be moved here, because it changes nothing and has already been invoked. So the search branches only on
-   changes.
-3. *An optional change is tried only when another step needs its state.* If a blind change overwrites an optional change
-   before any step observes it, the optional change can be dropped. So an optional change can be assumed to come
-   directly before an invoked step that accepts its state: a definite step, or another optional change that is itself
-   needed. This does not hold for appends, so in a history with appends all optional changes are tried.
-4. *Of two paths to one configuration, the path that used a subset of the other's optional changes is at least as good.*
-   Optional changes with the same effect are used in invocation order, so that equivalent paths have comparable sets.
-5. *A change whose state no step accepts is linearized without branching*, either when the register is already in such a
-   state or directly before a blind change. No observer can tell the difference. (translation.py merges states that the
-   same steps accept.)
-6. *A state is not overwritten while a pending step needs it and no other change can restore it in time.* A step that
-   accepts only this state must see the state before the step completes. If no remaining change to the state is invoked
-   by then, overwriting the state makes that step impossible. When written values are unique, the search thus notices a
-   wrong choice as soon as it makes it. Contradictions that do not depend on any choice are found before the search
-   starts (contradictions.py).
-7. *Among changes in flight with the same effect, the one that completes first is linearized first.* In a linearization
-   that has it later, the two changes can be swapped.
+1. *Sliding window.* A configuration stores a count of the completed operations, and a bit only for each operation in
+   flight. A history with little concurrency therefore takes linear time, however long it is.
+2. *A read that matches the current state is ordered at once.* The read has already started and changes nothing, so
+   nothing is gained by ordering it later. The search thus branches only on writes.
+3. *An optional write is tried only when another operation needs its value.* If the value is unconditionally overwritten
+   before anything sees it, the write might as well not have happened. So the write is placed only directly before a
+   started operation that needs the value. That operation may itself be an optional write that is needed. This does not
+   hold for appends, so in a history with appends all optional writes are tried.
+4. *Using fewer optional writes is never worse.* A path to a configuration is skipped if an earlier path reached it with
+   a subset of the same optional writes. Interchangeable optional writes are used in the order in which they started, so
+   that these sets can be compared.
+5. *A write whose value nothing sees is ordered without branching.* It goes directly before an unconditional write, or
+   at a point where the key already holds such an unseen value. No read can tell the difference. (translation.py merges
+   states that no operation can tell apart.)
+6. *A value is not overwritten while a later operation still needs it*, unless another write of that value starts before
+   that operation completes. When written values are unique, the search thus notices a wrong choice as soon as it makes
+   it. Contradictions that do not depend on any choice are found before the search starts (contradictions.py).
+7. *Of two interchangeable writes in flight, the one that completes first is ordered first.* In any valid order that has
+   it second, the two writes can be swapped.
 
-The remaining choices are tried in order of urgency. A change is most urgent if it, or an observer of its state,
-completes soonest.
+Among the remaining choices, the search first tries the most urgent write: the one that completes soonest, or whose
+value is needed by the operation that completes soonest.
 
-The search is resumable: the caller runs it for any number of steps at a time.
+The search is resumable: the caller runs it for any number of iterations at a time.
 """
 
 from __future__ import annotations
@@ -50,32 +51,41 @@ from kvstore.tools.verify.checkers.linearizability.state_demand import StateDema
 from kvstore.tools.verify.checkers.linearizability.steps import NEVER, UNOBSERVED, State, Step, steps_leading_to
 
 OPTIONAL_PENALTY: Final = 0.5
-"""Added to the urgency of an optional change, so that it is tried after a definite change that is equally urgent."""
+"""A tie-breaker in the linearizability search, which tries the writes with the lowest score first.
+
+This amount is added to the score of a write that may never have taken effect, so that a write that certainly did is
+tried before it.
+"""
 
 _Configuration = tuple[int, State, int, int]
-"""A node of the search tree: (completions passed, state, linearized steps in flight, optional changes used).
+"""A partial order of one key's operations, as a node in the tree that the linearizability search explores.
 
-The last two items are bit masks.
+The four items are the number of completed operations that are ordered, the key's resulting state, a bit mask of the
+in-flight operations that are ordered, and a bit mask of the writes with an uncertain outcome that are assumed to have
+taken effect.
 """
 
 
 class _Transition(NamedTuple):
-    """The result of linearizing one more change in a configuration of the search."""
+    """One choice in the linearizability search: the result of letting a particular write take effect next."""
 
     urgency: float
-    """The position of the first completion that needs this change. Lower values are tried first."""
+    """How soon the write must take effect. The linearizability search tries writes with lower values first.
+
+    The value is the index, in completion order, of the first operation that cannot complete without the write.
+    """
     position: int
-    """The position of the change's own completion, or NEVER for an optional change."""
+    """The index of the write in completion order, or NEVER for a write that may not have taken effect."""
     target: State
     done: int
     used: int
 
 
 class Search:
-    """A resumable depth-first search for a linearization of one register's steps."""
+    """A resumable depth-first search for a sequential order of one key's operations that explains all results."""
 
     def __init__(self, steps: Iterable[Step], initial: Iterable[State]) -> None:
-        """Prepare the search. `initial` holds every state that the register may have at the start."""
+        """Prepare the linearizability search. `initial` holds every state that the key may have at the start."""
         ordered = sorted(steps, key=lambda step: step.invoked)
         optional = [step for step in ordered if step.completed is None and step.is_change]
         definite = [step for step in ordered if step.completed is not None]
@@ -87,11 +97,11 @@ class Search:
         self._stack: list[_Configuration] = []
         self.completions = [entry.step.completed or 0 for entry in slotted]
         self.steps = 0
-        """The number of configurations expanded so far."""
+        """The number of iterations that the linearizability search has run so far."""
         self.furthest = 0
-        """The most completions that the search has passed or looked ahead to.
+        """The furthest operation that the linearizability search has reached, as an index in completion order.
 
-        If the history is not linearizable, the completion at this position is the one that cannot be explained.
+        If the history is not linearizable, this is the operation whose result cannot be explained.
         """
         self.is_linearizable: bool | None = None
         initial_states = list(initial)
@@ -99,7 +109,10 @@ class Search:
             None if self._appends else find_contradiction([entry.step for entry in slotted], optional, initial_states)
         )
         self.suspects: frozenset[int] = frozenset() if contradiction_found is None else contradiction_found.invoked
-        """The invocation positions of operations that contradict each other, if that was found without searching."""
+        """The operations that were found to contradict each other before the linearizability search began, if any.
+
+        Each is identified by the index of its start event in the history.
+        """
         if contradiction_found is not None:
             self.is_linearizable = False
             self.furthest = contradiction_found.position
@@ -108,7 +121,7 @@ class Search:
             self._visit(0, state, 0, 0)
 
     def run(self, steps: int) -> bool | None:
-        """Search for at most `steps` more steps. Return whether a linearization exists, or None if undecided."""
+        """Run up to `steps` more iterations. Return whether the history is linearizable, or None if still undecided."""
         end = self.steps + steps
         while self.is_linearizable is None:
             if not self._stack:
@@ -122,11 +135,17 @@ class Search:
 
     @property
     def stuck_at(self) -> int:
-        """The event position of the completion that cannot be explained. Valid only if no linearization exists."""
+        """The index in the history of the response that no order of the operations can explain.
+
+        It is valid only if the history is not linearizable.
+        """
         return self.completions[self.furthest]
 
     def _visit(self, passed: int, state: State, done: int, used: int) -> None:
-        """Advance a configuration as far as possible without branching, then prune it or push it on the stack."""
+        """Extend a partial order of operations with every operation whose place needs no choice.
+
+        The extended order is pushed on the search stack, unless it was visited before or cannot succeed.
+        """
         points = self._points
         while True:
             if passed == len(points):
@@ -154,7 +173,10 @@ class Search:
         self._stack.append((passed, state, done, used))
 
     def _expand(self, configuration: _Configuration) -> None:
-        """Visit each configuration that one more change leads to. The most urgent is pushed last, so it is next."""
+        """Extend a partial order of operations with each write that could take effect next.
+
+        The write that is needed soonest is pushed on the search stack last, so that it is explored first.
+        """
         passed, state, _, _ = configuration
         transitions = sorted(
             self._transitions(configuration),
@@ -207,7 +229,10 @@ class Search:
         return step.target if step.appends is None else f"{state}{step.appends}"
 
     def _needed_states(self, point: CompletionPoint, done: int, free: int) -> set[State]:
-        """Return the states that some pending step accepts. `free` is the bit mask of unused optional changes."""
+        """Return the states of the key that some operation needs which is in flight and not yet ordered.
+
+        `free` is the bit mask of the writes with an uncertain outcome that the search has not used yet.
+        """
         needed: set[State] = {state for state, bits in point.exact_observers.items() if bits & ~done}
         for bit, accepts in point.observers:
             if not done & bit:
@@ -222,7 +247,10 @@ class Search:
         return needed
 
     def _is_dead_end(self, point: CompletionPoint, state: State, done: int) -> bool:
-        """Return True if an upcoming read does not start with the current text, which appends can only extend."""
+        """Return True if the chosen order of appends is wrong, because a later read does not start with its result.
+
+        Further appends can only extend the key's text, so they cannot fix the mismatch.
+        """
         if point.resets & ~done:
             return False
         for bit, text, position in point.upcoming_reads:

@@ -1,6 +1,7 @@
-"""An index of the steps that need each register state, which the search uses to prune and order its choices.
+"""An index of the operations that need a key to hold a particular value, for the linearizability search.
 
-See optimization 6 in search.py.
+The search uses the index to avoid overwriting a value that a later read must still see (optimization 6 in search.py),
+and to decide which write to try first.
 """
 
 from __future__ import annotations
@@ -14,13 +15,16 @@ from kvstore.tools.verify.checkers.linearizability.completion_points import Comp
 from kvstore.tools.verify.checkers.linearizability.steps import NEVER, State, Step
 
 LOOK_BACK: Final = 16
-"""How many of the steps that need a state are examined. The last to complete are nearly always the last invoked."""
+"""How many reads of a value the linearizability search examines before it lets a write overwrite that value.
+
+The search looks for the read that started last, which is nearly always among the last to complete.
+"""
 
 
 class StateDemand:
-    """Tracks, for each register state, the steps that accept only that state and the changes that write it.
+    """Tracks, for each state of a key, the writes that produce it and the operations that must see exactly it.
 
-    The linearizability search uses this to tell whether overwriting a state would make a later step impossible.
+    The linearizability search uses this to tell whether overwriting a value would make a later read impossible.
     """
 
     def __init__(
@@ -48,9 +52,11 @@ class StateDemand:
                 self._optional_sources[step.target] |= 1 << index
 
     def blocking_position(self, passed: int, state: State, done: int, used: int) -> int | None:
-        """Return the position of a pending step that needs `state` and that no other change can serve in time.
+        """Find a later operation that would become impossible if the key's current `state` were overwritten now.
 
-        If there are several such steps, the one invoked last is chosen. None means that the state may be overwritten.
+        Such an operation must see that state, and completes before any other write could restore it. Return the
+        operation's index in completion order, or None if the state may be overwritten. If there are several such
+        operations, the one that started last is chosen.
         """
         positions = self._positions.get(state)
         if positions is None or self._points[passed].sources.get(state, 0) & ~done:
@@ -68,7 +74,10 @@ class StateDemand:
         return found
 
     def first_position(self, passed: int, state: State, done: int) -> int:
-        """Return the position of the first pending step that needs `state`, or the number of steps if there is none."""
+        """Return the index, in completion order, of the next operation that must see the key in the given state.
+
+        If there is no such operation, return the number of completed operations.
+        """
         positions = self._positions.get(state, ())
         for index in range(bisect_left(positions, passed), len(positions)):
             entry = self._slotted[positions[index]]
@@ -77,7 +86,10 @@ class StateDemand:
         return len(self._slotted)
 
     def _next_source(self, passed: int, state: State, used: int) -> int:
-        """Return when the next change to `state` is invoked, ignoring definite changes already in flight."""
+        """Return the index of the history event that starts the next write of `state` to the key.
+
+        Successful writes that are already in flight are ignored.
+        """
         sources = self._sources.get(state, ())
         index = bisect_right(sources, self._completions[passed])
         invoked_at = sources[index] if index < len(sources) else NEVER

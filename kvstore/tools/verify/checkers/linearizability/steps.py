@@ -1,8 +1,12 @@
-"""The input of the linearizability search: operations reduced to the states that they accept and produce.
+"""The input of the linearizability search, in which each operation on a key is reduced to a `Step`.
 
-A step is *definite* if it certainly took effect between its invocation and its completion. A step is *optional* if it
-may take effect at any time after its invocation, or never. A *change* writes a state, and an *observer* only reads the
-state. A change is *blind* if it accepts any previous state.
+A step records only when the operation ran, which states of the key it requires ("accepts"), and which state it writes.
+The code in this package uses these terms:
+
+- A *definite* step certainly took effect between its start and its completion.
+- An *optional* step may take effect at any time after its start, or never. An example is a write that timed out.
+- A *change* is a write, and an *observer* only reads the key.
+- A *blind* change is an unconditional write.
 """
 
 from __future__ import annotations
@@ -12,34 +16,41 @@ from typing import Final, NamedTuple
 
 State = Hashable
 UNOBSERVED: Final = -1
-"""The single state that stands for all register states that no operation accepts."""
+"""A placeholder for any value of a key that no operation ever saw or required.
+
+The linearizability search need not tell such values apart.
+"""
 NEVER: Final = 2**62
-"""A position that is later than every event in a history."""
+"""An event index that is higher than the index of any real event in a history."""
 
 
 class Step(NamedTuple):
-    """One operation, reduced to what the linearizability search needs to know."""
+    """One operation on a key, reduced to its timing, precondition and effect for the linearizability search."""
 
     invoked: int
     completed: int | None
-    """The position of the completion. None for an optional step, which may take effect at any later time or never."""
+    """The index of the operation's completion event in the history.
+
+    It is None if the operation may take effect at any later time or never.
+    """
     accepts: frozenset[State] | None = None
-    """The register states in which the step can take effect. None means any state."""
+    """The states that the key may be in when the operation takes effect. None means any state."""
     target: State | None = None
-    """The register state after the step. None if the step only observes or appends."""
+    """The state of the key after the operation. None if the operation only reads or appends."""
     appends: str | None = None
-    """For an append, which has no fixed target: the text that is added to the register's current text."""
+    """The text that an append adds to the key's value, or None if the operation is not an append."""
 
     @property
     def is_change(self) -> bool:
-        """True if the step writes to the register, False if it only observes the register."""
+        """True if the operation writes the key, and False if it only reads the key."""
         return self.target is not None or self.appends is not None
 
 
 def steps_leading_to(steps: Iterable[Step], needed: set[State]) -> list[Step]:
-    """Return the steps that lead to a state in `needed`, directly or by enabling another such step.
+    """Return the writes that can bring a key into one of the `needed` states.
 
-    The states that the returned steps accept are added to `needed` in place.
+    A write also counts if it satisfies the precondition of another returned write. The states that those preconditions
+    require are added to `needed` in place.
     """
     found: list[Step] = []
     left = list(steps)

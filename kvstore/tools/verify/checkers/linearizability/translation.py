@@ -1,27 +1,25 @@
-"""Translation of one key's reads, puts, deletes, compare-and-sets and appends into steps for the search.
+"""Translation of one key's recorded operations into the input of the linearizability search.
 
-A state of the key corresponds to a write: it consists of the written value and the version that the write returned. An
-operation accepts the states that agree with everything recorded about the operation:
+A *state* of the key is a written value together with the version that the write returned. For each operation, this
+module works out which states the key may have been in when the operation took effect:
 
-- A read accepts the states that have its value and, if it returned a version, that version.
-- A successful compare-and-set accepts the states that have the expected value or version.
-- A conflict accepts the states that have the value or version it saw and not the expected one. If the conflict did not
-  report what it saw, it accepts every state except the expected one.
+- For a read: the states with the value that it returned and, if it returned a version, with that version.
+- For a successful compare-and-set: the states with the expected value or version.
+- For a conditional write that failed (a conflict): the states with the value or version that it saw, and not the
+  expected one. If it did not report what it saw, every state except the expected one.
 
-So states are compared by version where versions were recorded, and by value otherwise. Without versions, two writes of
-the same value produce the same state and a read may have seen either, so workloads should write unique values or record
-versions. A write whose version is unknown may match any version that no acknowledged write has. Such a write is not
-bound to the first read that returns such a version, so a mix-up between several such writes of the same value can go
-undetected.
+So states are compared by version where versions were recorded, and by value otherwise. Without versions, a read cannot
+tell two writes of the same value apart. Workloads should therefore write unique values or record versions. A write
+whose version is unknown may match any version that no acknowledged write has, and need not match the same version for
+every read. A mix-up between several such writes of the same value can therefore go undetected.
 
-Operations with an unknown outcome, and all weak writes even if acknowledged, become optional steps: they take effect
-once at any time after their invocation, or never.
+Some writes are *optional*: they may take effect once at any time after their start, or never. These are the writes with
+an unknown outcome, and all weak writes, even acknowledged ones.
 
-Three kinds of operation are dropped: operations that certainly failed, reads without a response, and useless optional
-changes. An optional change is useless if neither a definite operation nor a useful optional change accepts its state.
-Dropping useless changes is sound. In a linearization that contains one, every step after it and before the next blind
-change must accept its state, so those steps are useless too. If all of them are removed, the register keeps its earlier
-state until that blind change, and no step observes the difference.
+Three kinds of operation are dropped: operations that certainly failed, reads without a response, and optional writes
+whose state no remaining operation can have seen. Dropping those writes cannot change the verdict. In any valid order,
+the only operations between such a write and the next unconditional write are other dropped writes. Without them, the
+key keeps its earlier state until that unconditional write, and no operation sees the difference.
 """
 
 from __future__ import annotations
@@ -50,12 +48,18 @@ WRITES: Final = frozenset(
 WEAK: Final = frozenset((OperationKind.WEAK_PUT, OperationKind.WEAK_DELETE))
 KINDS: Final = frozenset((*WRITES, OperationKind.READ, OperationKind.APPEND))
 STRONG: Final = KINDS - WEAK - {OperationKind.FENCED_PUT}
-"""The kinds of operation that must be linearizable. The search runs only if a history has one of them."""
+"""The kinds of operation that must be linearizable.
+
+Linearizability is checked only if a history has one of them.
+"""
 
 
 @dataclass(frozen=True)
 class _RawState:
-    """A key's value and version, before states that no operation can tell apart are merged."""
+    """A key's value and version, as one write produced them.
+
+    The linearizability checker later merges such states if no operation can tell them apart.
+    """
 
     value: State
     version: Any
@@ -63,9 +67,11 @@ class _RawState:
 
 
 _ANY: Final = object()
-"""A wildcard version in the keys of a `_StateIndex`."""
+"""A wildcard that matches any version when a key's possible states are looked up by value and version."""
 _StateIndex = dict[tuple[Any, Any], list[tuple[_RawState, int]]]
-"""Maps (value, version) to the matching states and their ids. UNSET is the wildcard value, _ANY the wildcard version.
+"""A lookup table from (value, version) to the matching states of a key, each with its id.
+
+In a lookup, UNSET matches any value, and _ANY matches any version.
 """
 
 
@@ -75,7 +81,10 @@ class _Unique:
 
 @dataclass(frozen=True)
 class _Observation:
-    """What an operation's result implies about the key's state at that instant. UNSET fields imply nothing."""
+    """What an operation's result reveals about the key's value and version.
+
+    A field is UNSET if nothing is known.
+    """
 
     value: Any = UNSET
     version: Any = UNSET
@@ -84,12 +93,15 @@ class _Observation:
 
 
 class Translation:
-    """One key's operations, converted into the steps and initial states of a linearizability search."""
+    """One key's recorded operations and possible initial states, in the form that the linearizability search needs."""
 
     def __init__(
         self, operations: Sequence[Operation], initial: Any = None, *, any_initial_state: bool = False
     ) -> None:
-        """Translate the operations. With `any_initial_state`, the key may start with any value instead of `initial`."""
+        """Convert one key's operations for the linearizability search.
+
+        With `any_initial_state`, the key may start with any value instead of `initial`.
+        """
         self.operations = [operation for operation in operations if is_relevant(operation)]
         self._is_text = any(operation.kind == OperationKind.APPEND for operation in self.operations)
         if self._is_text:
@@ -129,11 +141,14 @@ class Translation:
         ]
 
     def search(self) -> Search:
-        """Create a new search over the translated steps."""
+        """Create a new search for a linearization of the key's operations."""
         return Search(self.steps, self.initial_states)
 
     def _possible_initial_states(self) -> Iterable[_RawState]:
-        """Yield the states that the key may have started in: each observed state, and one that nothing observes."""
+        """Yield every state that the key may have had at the start, if its initial value is unknown.
+
+        These are the states that some operation saw, plus one that stands for any other value.
+        """
         yield _RawState(_Unique(), _Unique())
         for operation in self.operations:
             observation = _observation_of(operation)
@@ -146,7 +161,7 @@ class Translation:
                 yield _RawState(value, None if value is None else observation.version)
 
     def _unobserved_text_changes(self) -> list[Operation]:
-        """Return the changes whose text appears in no observed value, so they were overwritten before any read."""
+        """Return the writes and appends whose text no read returned, because it was overwritten first."""
         accepted = [str(state) for step in self.steps for state in step.accepts or ()]
         unobserved = []
         for operation, step in zip(self.operations, self.steps, strict=True):
@@ -159,7 +174,10 @@ class Translation:
         return unobserved
 
     def _possible_initial_texts(self) -> set[State]:
-        """Return the texts that the key may have started with: each prefix of an observed text, and one other text."""
+        """Return every initial value that a key with appends may have had, if that value is unknown.
+
+        These are all prefixes of the values that were read, plus one text that stands for any other value.
+        """
         read = [str(state) for step in self.steps for state in step.accepts or ()]
         return {"\0", *(text[:length] for text in read for length in range(len(text) + 1))}
 
@@ -204,7 +222,11 @@ class Translation:
 
 
 def simplify(steps: Sequence[Step], initial_states: Iterable[State]) -> tuple[list[Step], set[State]]:
-    """Drop useless optional changes, and merge states that the same steps accept. Return steps and initial states."""
+    """Shrink the input of the linearizability search without changing its verdict.
+
+    A write that may never have taken effect is dropped if no operation needs its value. States of the key that no
+    operation can tell apart are merged. Return the remaining operations and the merged initial states.
+    """
     definite = [step for step in steps if step.completed is not None]
     optional = [step for step in steps if step.completed is None and step.accepts != frozenset((step.target,))]
     needed: set[State] = {state for step in definite for state in step.accepts or ()}
@@ -229,7 +251,7 @@ def simplify(steps: Sequence[Step], initial_states: Iterable[State]) -> tuple[li
 
 
 def is_relevant(operation: Operation) -> bool:
-    """Return True if the operation may have changed the register or reveals something about its state."""
+    """Return True if the operation may have changed the key, or reveals something about the key's value."""
     if operation.kind not in KINDS or operation.outcome is Outcome.FAIL:
         return False
     if operation.kind == OperationKind.READ:
@@ -251,7 +273,7 @@ def _completed(operation: Operation) -> int | None:
 
 
 def _is_observer(operation: Operation) -> bool:
-    """Return True if the operation only observed the register, as a read or a conflict does."""
+    """Return True if the operation only saw the key's value: a read, or a write whose condition failed."""
     return operation.kind == OperationKind.READ or operation.outcome is Outcome.CONFLICT
 
 
@@ -304,7 +326,10 @@ def _comparable(value: Any) -> State:
 
 
 def _text_step(operation: Operation) -> Step:
-    """Translate an operation on a key that has appends. The state is the key's text, and versions are ignored."""
+    """Convert an operation for the linearizability search, for a key that receives appends.
+
+    For such a key only the text of the value is compared, and versions are ignored.
+    """
     completed = _completed(operation)
     if operation.kind == OperationKind.READ or operation.outcome is Outcome.CONFLICT:
         return Step(operation.invoked, completed, frozenset((_text(operation.result),)))

@@ -196,9 +196,9 @@ def test_manifest_is_readable_after_an_editor_changed_its_encoding_or_whitespace
     ("edit", "message"),
     [
         (lambda text: text.replace(b"text/css", b"\xe9"), "line 3 .*save the file as UTF-8"),
-        (lambda text: text.replace(b'"key"', b'"kye"'), "line 3: .*kye"),
-        (lambda text: text.replace(b'Z"', b'"'), "line 3: .*timezone"),
-        (lambda text: text.replace(b"text/css", b"text/css\\n"), "line 3: .*content_type"),
+        (lambda text: text.replace(b'"key"', b'"kye"'), "line 3 cannot be parsed: .*kye"),
+        (lambda text: text.replace(b'Z"', b'"'), "line 3 cannot be parsed: .*timezone"),
+        (lambda text: text.replace(b"text/css", b"text/css\\n"), "line 3 cannot be parsed: .*content_type"),
         (lambda text: text.replace(b"}\n", b"\n"), "line 3"),
         (lambda text: text[:-5], "line 3"),
         (lambda text: b"", "empty"),

@@ -181,7 +181,7 @@ INVOKE_PREFIX = '{"process": 1, "type": "invoke", "key": "k", '
             '{:process 0, :type :invoke, :f :put, :key "0", :value [1 2]}',
             "expected a line like {:process 1",
         ),
-        ("kv", "{:process 0, :type :invoke, :f :get}", "line 1: missing field key"),
+        ("kv", "{:process 0, :type :invoke, :f :get}", "line 1: the event is missing field key"),
         ("jsonl", "[1]", "line 1: invalid event '1': expected a line like {"),
         ("jsonl", "{", "line 1: invalid event '{'"),
         (
@@ -191,18 +191,22 @@ INVOKE_PREFIX = '{"process": 1, "type": "invoke", "key": "k", '
         ),
         ("jsonl", f'{INVOKE_PREFIX}"op": "put", "value": NaN}}', "invalid event"),
         ("jsonl", '{"process": 1, "type": "done"}', "line 1: unknown event type 'done': expected one of invoke, ok,"),
-        ("jsonl", '{"type": "ok"}', "line 1: missing field process"),
-        ("jsonl", '{"process": 1, "type": "invoke", "op": "put"}', "line 1: missing field key"),
+        ("jsonl", '{"type": "ok"}', "line 1: the event is missing field process"),
+        ("jsonl", '{"process": 1, "type": "invoke", "op": "put"}', "line 1: the event is missing field key"),
         (
             "jsonl",
             f'\n{INVOKE_PREFIX}"op": "wirte", "value": 1}}',
             "line 2: unknown operation 'wirte': did you mean write?",
         ),
-        ("jsonl", f'{INVOKE_PREFIX}"op": "put", "vlaue": 1}}', "line 1: missing field value; is 'vlaue' a typo?"),
+        (
+            "jsonl",
+            f'{INVOKE_PREFIX}"op": "put", "vlaue": 1}}',
+            "line 1: the event is missing field value; is 'vlaue' a typo?",
+        ),
         (
             "jsonl",
             f'{INVOKE_PREFIX}"op": "cas", "value": [1, 2]}}',
-            "line 1: missing field expected or expected_version",
+            "line 1: the event is missing field expected or expected_version",
         ),
         ("jsonl", f'{INVOKE_PREFIX}"op": "increment", "value": "1"}}', 'line 1: invalid value "1": must be a number'),
         (
@@ -213,7 +217,7 @@ INVOKE_PREFIX = '{"process": 1, "type": "invoke", "key": "k", '
         (
             "jsonl",
             f'{INVOKE_PREFIX}"op": "read"}}\n{{"process": 1, "type": "ok"}}',
-            "line 2: missing field value or version",
+            "line 2: the event is missing field value or version",
         ),
         ("jsonl", f'{INVOKE_PREFIX}"op": "read-all", "level": "STRONG"}}', "must be one of strong, weak, eventual"),
         ("jsonl", f'{INVOKE_PREFIX}"op": "read", "claims": ["monotonic"]}}', "must be a list of monotonic-reads and"),
