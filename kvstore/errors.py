@@ -52,7 +52,10 @@ class KvstoreError(Exception):
     """
 
     code = "error"
-    """A stable identifier of the error for programs, such as "version-mismatch". The HTTP API uses the same codes."""
+    """A stable identifier of the error for programs, such as "version-mismatch".
+
+    The HTTP API uses the same error codes.
+    """
     outcome: Outcome = "none"
     """What happened to the write: "not-applied", "unknown", or "none" if the request was a read."""
 
@@ -76,13 +79,16 @@ class KvstoreError(Exception):
         """
         super().__init__(detail)
         self.detail = detail
-        """The message for people. Its wording may change between releases, so programs should use `code` instead."""
+        """The human-readable error message.
+
+        The wording of error messages may change between releases, so programs should check `code` instead.
+        """
         if code is not None:
             self.code = code
         self.status = status
         """The HTTP status of the node's response, or None if the error did not come from a node."""
         self.receipt = receipt
-        """The receipt that says which replicas took part in the request, or None if the response had no receipt."""
+        """The `Receipt` that says which replicas took part in the failed request, or None if the response had none."""
         self.fields: Mapping[str, Any] = fields
         """Further data about the error, such as `version` or `holder`, from the JSON body of the error response."""
 
@@ -97,7 +103,7 @@ class KvstoreError(Exception):
 
 
 class NotApplied(KvstoreError):
-    """The request failed and changed nothing. It cannot take effect later either."""
+    """The request failed and changed nothing, and it cannot take effect later."""
 
     code = "not-applied"
     outcome = "not-applied"
@@ -122,7 +128,7 @@ class NeedsStrong(BadRequest):
 
 
 class BadFence(BadRequest):
-    """The fencing token is malformed or was never issued, or the key already has the tokens of too many locks."""
+    """The fencing token is malformed or was never issued, or too many different locks have fenced the same key."""
 
     code = "bad-fence"
 
@@ -170,7 +176,7 @@ class QuorumUnavailable(Unavailable):
 class VersionLost(QuorumUnavailable):
     """The store does not have the version that a session or `at_least` requires, for example after a restore.
 
-    A retry does not help. Start a new session, or read without `at_least`.
+    Retrying after `VersionLost` does not help, so start a new session or read without `at_least`.
     """
 
     code = "version-lost"
@@ -195,7 +201,7 @@ class ConditionFailed(NotApplied):
 
     @property
     def key(self) -> str | None:
-        """The key at which a transaction failed. It may be None if the request was not a transaction."""
+        """The key whose condition failed in a transaction. Outside a transaction, `key` may be None."""
         return self._typed_field("key", str)
 
     @property
@@ -260,7 +266,7 @@ class Fenced(ConditionFailed):
 
 
 class LockHeld(NotApplied):
-    """The lock was not acquired, because others still held it when the wait ended."""
+    """The lock was not acquired, because another client still held it when the waiting time ran out."""
 
     code = "lock-held"
 
@@ -285,8 +291,8 @@ class LockLost(NotApplied):
 class OutcomeUnknown(KvstoreError):
     """The write may or may not have been applied, and may still be applied later.
 
-    Repeat the call with the error's `idempotency_key` to learn the outcome. If there is no such key, read the data
-    before you retry.
+    To learn whether the write was applied, repeat the call with the error's `idempotency_key`. If the error has no
+    idempotency key, read the data before you retry the write.
     """
 
     code = "outcome-unknown"
@@ -296,8 +302,9 @@ class OutcomeUnknown(KvstoreError):
     def idempotency_key(self) -> str | None:
         """The idempotency key to pass to a repeated call to learn the outcome, or None if the write had no such key.
 
-        Repeat the call at once. The result is kept for ten minutes at most, and if the client generated the key, later
-        writes can erase the result sooner. The outcome then stays unknown.
+        Repeat a write with an unknown outcome promptly, because the store keeps its result for ten minutes at most. If
+        the client generated the idempotency key, the client's later writes can erase the stored result sooner. Once the
+        stored result is gone, the outcome of the write stays unknown.
         """
         return self._typed_field("idempotency_key", str)
 
@@ -308,13 +315,13 @@ class OutcomeUnknown(KvstoreError):
 
 
 class ReadFailed(KvstoreError):
-    """A read failed without changing anything. It is safe to retry."""
+    """A read failed without changing anything, and can safely be retried."""
 
     code = "read-failed"
 
 
 class ReadTimedOut(ReadFailed):
-    """A read timed out, because too few replicas responded in time. It is safe to retry."""
+    """A read timed out, because too few replicas responded in time. The read can safely be retried."""
 
     code = "timeout"
 

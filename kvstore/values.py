@@ -13,7 +13,8 @@ Consistency = Literal["strong", "weak", "eventual"]
 """The consistency level of a request.
 
 A "strong" request is linearizable, and needs a majority of the key's replicas. A "weak" or an "eventual" request needs
-only one replica by default, so it is faster and survives more failures, but a read may return stale data.
+only one replica by default, so it is faster and survives more failures. A "weak" or an "eventual" read may return stale
+data.
 """
 Count = int | Literal["one", "quorum", "all"]
 """How many replicas must respond to a read (`r`), or must have a write on disk (`w`)."""
@@ -31,9 +32,9 @@ class Receipt(msgspec.Struct, frozen=True):
     n: int | None = None
     """The number of replicas that the key has."""
     needed: int | None = None
-    """The number of replicas that had to respond."""
+    """The number of replicas that had to respond for the request to succeed."""
     acks: int | None = None
-    """The number of replicas that did respond."""
+    """The number of replicas that responded to the request."""
     replicas: tuple[str, ...] = ()
     """The names of the nodes whose replicas responded."""
     coordinator: str | None = None
@@ -43,7 +44,7 @@ class Receipt(msgspec.Struct, frozen=True):
     age: float | None = None
     """For a weak or eventual read, the seconds since the returned version was written."""
     hinted: bool = False
-    """True if the coordinator stored the write on its own disk, to deliver it to the replicas later."""
+    """True if the node that received the write stored it as a hint, to deliver to the key's replicas later."""
 
 
 class Value(msgspec.Struct, frozen=True):
@@ -54,13 +55,16 @@ class Value(msgspec.Struct, frozen=True):
     value: bytes
     """The stored bytes."""
     version: str
-    """Identifies the write that stored this value. Pass it as `if_match` to write only if the key is unchanged."""
+    """The version of the value, which identifies the write that stored the value.
+
+    Pass the version as `if_match` to write only if the key is unchanged.
+    """
     content_type: str
     """The media type that was stored with the value."""
     expires_in: float | None = None
     """The seconds from the read until the value expires, or None if the value has no TTL."""
     receipt: Receipt | None = None
-    """How the read was served."""
+    """The consistency level and the replicas that served the read."""
 
     @property
     def text(self) -> str:
@@ -86,7 +90,7 @@ class Written(msgspec.Struct, frozen=True):
     replicas: int
     """The number of replicas that the key has."""
     receipt: Receipt | None = None
-    """How the write was served."""
+    """The consistency level and the replicas that served the write."""
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -127,15 +131,15 @@ class ListPage(msgspec.Struct, frozen=True):
 class Fence(msgspec.Struct, frozen=True):
     """A fencing token with the name of its lock, for the `fence` argument of reads and writes.
 
-    Each grant of a lock has a higher token than all earlier grants. A key remembers the highest token that was used
-    with it, and rejects requests with a lower one. A holder that was paused therefore cannot overwrite the work of its
-    successor.
+    Each acquisition of a lock gets a higher fencing token than all earlier acquisitions. The store remembers the
+    highest fencing token that was used with each key, and rejects requests with a lower one. Fencing tokens prevent a
+    lock holder that was paused from overwriting the work of the next holder.
     """
 
     lock: str
     """The name of the lock or the election."""
     fence: int
-    """The fencing token of one grant of the lock."""
+    """The fencing token that the holder got when it acquired the lock."""
 
 
 class Fencing(Protocol):
@@ -148,7 +152,7 @@ class Fencing(Protocol):
 
 
 class LockLease(msgspec.Struct, frozen=True):
-    """One grant of a lock, as a backend returns it to the holder."""
+    """The lease of an acquired lock, with its lock token and fencing token, as a backend returns it to the holder."""
 
     name: str
     owner: str
@@ -168,7 +172,7 @@ class Holder(msgspec.Struct, frozen=True):
     owner: str
     """The holder's owner name."""
     fence: int
-    """The fencing token of the holder's grant."""
+    """The fencing token that the holder got when it acquired the lock."""
     ttl: float
     """The seconds that the holder's lease lasts without a renewal."""
     expires_in: float | None = None
@@ -181,9 +185,9 @@ class LockInfo(msgspec.Struct, frozen=True):
     name: str
     """The name of the lock."""
     holder: str
-    """The owner name of the holder. For a semaphore with several holders, this is the first one."""
+    """The owner name of the lock's holder, or of the first holder if the lock is a semaphore with several."""
     fence: int
-    """The fencing token of the lock's most recent grant."""
+    """The most recent fencing token that the lock has issued."""
     ttl: float
     """The seconds that the holder's lease lasts without a renewal."""
     expires_in: float | None
@@ -193,7 +197,7 @@ class LockInfo(msgspec.Struct, frozen=True):
     permits: int = 1
     """How many holders the lock can have at the same time."""
     holders: tuple[Holder, ...] = ()
-    """The current holders of the lock. Only a semaphore can have more than one."""
+    """The current holders of the lock. Only a semaphore can have more than one holder."""
 
 
 class Decision(msgspec.Struct, frozen=True):
@@ -202,13 +206,16 @@ class Decision(msgspec.Struct, frozen=True):
     name: str
     """The name of the vote."""
     winner: str
-    """The candidate that won."""
+    """The candidate that won the vote."""
     value: Any
     """The JSON value that was proposed with the winning candidate."""
     is_new: bool
-    """True if this call decided the vote. False if the vote was already decided, and always for `vote_result()`."""
+    """True if this call decided the vote.
+
+    `is_new` is False if the vote was already decided, and is always False in the result of `vote_result()`.
+    """
     decided_at: str | None = None
-    """The time of the decision, as an RFC 3339 timestamp in UTC."""
+    """The time at which the vote was decided, as an RFC 3339 timestamp in UTC."""
 
 
 class Leader(msgspec.Struct, frozen=True):
@@ -219,7 +226,7 @@ class Leader(msgspec.Struct, frozen=True):
     leader: str
     """The candidate name of the leader."""
     term: int
-    """The leader's term, which is higher than all earlier terms. It is the fencing token of the election's lock."""
+    """The leader's term number, which is higher than all earlier terms and serves as the leader's fencing token."""
 
 
 Versioned = Value | Written | Entry
@@ -234,19 +241,25 @@ class Put(msgspec.Struct, frozen=True):
     key: str
     """The key to write."""
     value: Data
-    """The value, as bytes or as a str, which is stored as UTF-8. The size limit is 1 MiB by default."""
+    """The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
+    """Write only if the key still has this version, given as a string or as the result of `get()`.
+
+    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
+    """
     create: bool = False
-    """If True, write only if the key does not exist. This cannot be combined with `if_match`."""
+    """If True, write only if the key does not exist. `create` cannot be combined with `if_match`."""
     fence: Fence | Fencing | None = None
-    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
+    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
+
+    A write with a fencing token fails if a later holder of the same lock has already used the key.
+    """
     ttl: float | None = None
-    """The seconds until the value expires, from 0.1 to ten years. By default the value never expires."""
+    """The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires."""
     content_type: str | None = None
-    """The media type to store with the value. The default is "application/octet-stream"."""
+    """The media type to store with the value. The default content type is "application/octet-stream"."""
     keep_ttl: bool = False
-    """If True and the key exists, keep its expiry time and ignore `ttl`. A batch does not support this field."""
+    """If True and the key exists, keep its expiry time and ignore `ttl`. A batch does not support `keep_ttl`."""
 
 
 class Get(msgspec.Struct, frozen=True):
@@ -255,7 +268,10 @@ class Get(msgspec.Struct, frozen=True):
     key: str
     """The key to read."""
     fence: Fence | Fencing | None = None
-    """A held lock or election, or a `Fence`. After this read, earlier holders of the lock cannot write the key."""
+    """The fencing token of the read, given as a held lock, a won election or a `Fence`.
+
+    After a read with a fencing token, writes to the key with an older token of the same lock are rejected.
+    """
 
 
 class Delete(msgspec.Struct, frozen=True):
@@ -264,35 +280,47 @@ class Delete(msgspec.Struct, frozen=True):
     key: str
     """The key to delete."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Delete only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
+    """Delete only if the key still has this version, given as a string or as the result of `get()`.
+
+    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
+    """
     fence: Fence | Fencing | None = None
-    """A held lock or election, or a `Fence`. The delete fails if a later holder of the lock has used the key."""
+    """The fencing token of the delete, given as a held lock, a won election or a `Fence`.
+
+    A delete with a fencing token fails if a later holder of the same lock has already used the key.
+    """
 
 
 class Incr(msgspec.Struct, frozen=True):
     """An operation that adds to a counter in a transaction, like `incr()`."""
 
     key: str
-    """The key of the counter. A key that does not exist counts as 0."""
+    """The key of the counter. A counter that does not exist yet starts at 0."""
     by: int = 1
-    """The amount to add, which may be negative."""
+    """The amount to add to the counter, which may be negative."""
     min: int | None = None
-    """The lowest allowed result. A lower result fails the transaction with `OutOfRange`."""
+    """The lowest value that the counter may reach. Going below `min` fails the transaction with `OutOfRange`."""
     max: int | None = None
-    """The highest allowed result. A higher result fails the transaction with `OutOfRange`."""
+    """The highest value that the counter may reach. Going above `max` fails the transaction with `OutOfRange`."""
     ttl: float | None = None
     """The seconds until the key expires, if this operation creates the key."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
+    """Write only if the key still has this version, given as a string or as the result of `get()`.
+
+    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
+    """
     fence: Fence | Fencing | None = None
-    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
+    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
+
+    A write with a fencing token fails if a later holder of the same lock has already used the key.
+    """
 
 
 class Append(msgspec.Struct, frozen=True):
     """An operation that appends data to a value in a transaction, like `append()`."""
 
     key: str
-    """The key to append to. It is created if it does not exist."""
+    """The key to append to, which is created if it does not exist."""
     value: Data
     """The data to append, as bytes or as a str, which is stored as UTF-8."""
     ttl: float | None = None
@@ -300,9 +328,15 @@ class Append(msgspec.Struct, frozen=True):
     content_type: str | None = None
     """The media type of the value, if this operation creates the key."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
+    """Write only if the key still has this version, given as a string or as the result of `get()`.
+
+    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
+    """
     fence: Fence | Fencing | None = None
-    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
+    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
+
+    A write with a fencing token fails if a later holder of the same lock has already used the key.
+    """
 
 
 class Touch(msgspec.Struct, frozen=True):
@@ -311,11 +345,17 @@ class Touch(msgspec.Struct, frozen=True):
     key: str
     """The key whose TTL is changed. If the key does not exist, the transaction fails with `NotFound`."""
     ttl: float | None
-    """The seconds from now until the key expires. None makes the key permanent."""
+    """The seconds from now until the key expires. With `ttl=None`, the key never expires."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key is unchanged: the result of `get()`, a version, or "*" for any value."""
+    """Change the TTL only if the key still has this version, given as a string or as the result of `get()`.
+
+    With `if_match="*"`, any existing value matches.
+    """
     fence: Fence | Fencing | None = None
-    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
+    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
+
+    A write with a fencing token fails if a later holder of the same lock has already used the key.
+    """
 
 
 class GetSet(msgspec.Struct, frozen=True):
@@ -324,29 +364,38 @@ class GetSet(msgspec.Struct, frozen=True):
     key: str
     """The key to write."""
     value: Data
-    """The value, as bytes or as a str, which is stored as UTF-8. The size limit is 1 MiB by default."""
+    """The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB."""
     ttl: float | None = None
-    """The seconds until the value expires, from 0.1 to ten years. By default the value never expires."""
+    """The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires."""
     content_type: str | None = None
-    """The media type to store with the value. The default is "application/octet-stream"."""
+    """The media type to store with the value. The default content type is "application/octet-stream"."""
     keep_ttl: bool = False
     """If True and the key exists, keep its expiry time and ignore `ttl`."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
+    """Write only if the key still has this version, given as a string or as the result of `get()`.
+
+    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
+    """
     fence: Fence | Fencing | None = None
-    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
+    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
+
+    A write with a fencing token fails if a later holder of the same lock has already used the key.
+    """
 
 
 class Compare(msgspec.Struct, frozen=True):
     """A condition that must hold for a transaction to be applied.
 
-    Set exactly one of `version`, `exists` and `value`.
+    A `Compare` must set exactly one of `version`, `exists` and `value`.
     """
 
     key: str
     """The key to check."""
     version: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """The version that the key must have, or the result of `get()`. None means that the key must not exist."""
+    """The version that the key must have, given as a string or as the result of `get()`.
+
+    With `version=None`, the key must not exist.
+    """
     exists: bool | None = None
     """True if the key must exist, and False if it must not."""
     value: Data | None = None

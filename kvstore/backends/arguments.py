@@ -33,7 +33,7 @@ S = TypeVar("S", bound=TxnStep)
 IDEMPOTENCY_KEY_CHARACTERS_MAX = 255
 """The maximum length of an idempotency key, which is also what a node accepts."""
 SECONDS_MAX = 999_999_999.0
-"""Longer durations are reduced to this one. It is about 31 years, and the largest number that a node can parse."""
+"""The maximum of any duration argument: about 31 years, the most that a node can parse. Longer ones are capped."""
 _FIELD_NAMES = re.compile(":[^:]*:")
 """Matches the names of fields in the format string of a structured buffer."""
 
@@ -68,7 +68,7 @@ def to_text(name: str, argument: object) -> str:
     except UnicodeDecodeError:
         raise _invalid_argument(name, "the bytes are not valid UTF-8") from None
     except UnicodeEncodeError:
-        raise _invalid_argument(name, "it contains a lone surrogate, which cannot be encoded as UTF-8") from None
+        raise _invalid_argument(name, "the text has a lone surrogate, which cannot be encoded as UTF-8") from None
     return argument
 
 
@@ -89,7 +89,7 @@ def to_prefix(name: str, argument: object) -> str:
 def to_header_text(name: str, argument: object) -> str:
     """Convert text that is sent in an HTTP header, such as a content type. Raise BadRequest for a control character."""
     if not (text := to_text(name, argument)).isprintable():
-        raise _invalid_argument(name, "it contains a control character")
+        raise _invalid_argument(name, "the text must not contain control characters")
     return text
 
 
@@ -135,7 +135,7 @@ def optional(convert: Callable[[str, Any], T], name: str, argument: object) -> T
 
 
 def to_fence(argument: Fence | Fencing | None) -> Fence | None:
-    """Convert a held lock or election to its Fence. Raise LockLost if the lock is no longer held."""
+    """Return the Fence (lock name and fencing token) of a held lock or election. Raise LockLost if it was lost."""
     if argument is None:
         return None
     fence = argument if isinstance(argument, Fence) else getattr(argument, "fenced", None)
@@ -147,7 +147,7 @@ def to_fence(argument: Fence | Fencing | None) -> Fence | None:
 
 
 def to_json_value(value: object) -> Any:
-    """Convert the value of a vote to what it will be after a JSON round trip. Raise ValueError for NaN or infinity."""
+    """Return the data attached to a vote after a JSON round trip. Raise ValueError for NaN or infinity."""
     try:
         json.dumps(value, allow_nan=False, skipkeys=True, default=lambda _: None)  # The others turn NaN into null.
         with suppress(TypeError):
@@ -188,7 +188,7 @@ def to_idempotency_key(name: str, argument: object) -> str:
     text = to_header_text(name, argument).strip(' "')
     if not (text.isascii() and 0 < len(text) <= IDEMPOTENCY_KEY_CHARACTERS_MAX):
         raise _invalid_argument(
-            name, f"it must be 1 to {IDEMPOTENCY_KEY_CHARACTERS_MAX} ASCII characters, such as a UUID"
+            name, f"an idempotency key must be 1 to {IDEMPOTENCY_KEY_CHARACTERS_MAX} ASCII characters, such as a UUID"
         )
     return text
 
@@ -214,7 +214,10 @@ _VALID_DEFAULTS = {"if_match": UNSET, "create": False, "keep_ttl": False} | dict
 
 
 def normalize_operation(operation: S) -> S:
-    """Return a copy of an operation with each field converted, and with `create` merged into `if_match`."""
+    """Return a copy of a Put, Get or other operation, with each field type-checked and converted.
+
+    `create=True` is replaced by the equivalent `if_match=None`.
+    """
     kind = type(operation)
     if not issubclass(kind, TxnStep):
         raise TypeError(f"An operation must be a Put, Get, Delete, Incr, Append, Touch or GetSet, not {kind.__name__}.")
@@ -242,12 +245,12 @@ def normalize_batch_operation(operation: object) -> Operation | BadRequest:
 
 
 def normalize_comparison(argument: object) -> Compare:
-    """Return an equivalent comparison that has either a value, or a version in the form that to_condition() returns."""
+    """Type-check a transaction's Compare, and rewrite an `exists` condition as the equivalent version condition."""
     if not isinstance(argument, Compare):
         raise TypeError(f"A comparison must be a Compare, not {type(argument).__name__}.")
     key = to_text("a key", argument.key)
     if [argument.version is not UNSET, argument.exists is not None, argument.value is not None].count(True) != 1:
-        raise _invalid_argument("compare", "each comparison must have exactly one of version, exists and value")
+        raise _invalid_argument("compare", "a Compare must set exactly one of the fields version, exists and value")
     if argument.value is not None:
         return Compare(key, value=to_bytes(argument.value))
     if argument.exists is not None:
@@ -261,5 +264,5 @@ def _invalid_argument(name: str, reason: str) -> BadRequest:
 
 
 def _label(name: str) -> str:
-    """Drop the article from a name such as "a key". The error's field `parameter` keeps the full name."""
+    """Remove the article from an argument name such as "a key", for use in an error message."""
     return re.sub("^(a|an|the) ", "", name)

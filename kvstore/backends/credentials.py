@@ -1,4 +1,4 @@
-"""A client's credentials: its token, its TLS certificate and the CAs that it trusts.
+"""A client's credentials: its access token, its TLS certificate and the CAs that it trusts.
 
 This module is the only place that builds the client's SSL context and Authorization header. Files are reloaded when
 they change. While the files are unusable, for example a new certificate beside the old key, the previous contents stay
@@ -32,7 +32,7 @@ def option_names(name: str) -> str:
 
 @dataclass(frozen=True, repr=False)
 class Credentials:
-    """A client's token and the paths of its credential files. An empty string means that a setting was not given."""
+    """A client's access token and the paths of its credential files. An empty string means "not set"."""
 
     token: str = ""
     token_file: str = ""
@@ -181,7 +181,7 @@ def _naming_options_on_error(*names: str) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:
-        raise ValueError(f"{error} (see {'; '.join(map(option_names, names))})") from None
+        raise ValueError(f"{error} (check these settings: {'; '.join(map(option_names, names))})") from None
 
 
 def _read_token(file: str) -> str:

@@ -20,13 +20,16 @@ class Event(msgspec.Struct, frozen=True):
     version: str
     """The version of the write.
 
-    An `expire` event has the version of the expired value. So does a `delete` event that the watch discovered by
-    listing the keys again.
+    An `expire` event has the version of the expired value. If the watch missed a deletion and discovered it by listing
+    the keys again, the `delete` event has the version of the deleted value.
     """
     value: bytes | None = None
-    """The new value. It is set only for a `put` event of a watch that requested values."""
+    """The key's new value, for a `put` event of a watch with `values=True`, and otherwise None."""
     id: str = ""
-    """The position of this event. Pass it as `after` to resume a watch just after this event."""
+    """The event's position in the stream of changes.
+
+    Pass an event's `id` as the `after` argument of `watch()` to resume just after that event.
+    """
 
     @property
     def text(self) -> str | None:
@@ -50,12 +53,14 @@ class EventBatch(msgspec.Struct, frozen=True):
     A backend may leave the id empty if it delivers events in the global order of its writes.
     """
     is_current: bool = False
-    """True once the stream has delivered every write that was acknowledged before the stream was opened.
+    """True once the watch has caught up with every write that was acknowledged before its stream was opened.
 
-    Only backends that set `id` set this field.
+    Only backends that give their batches an `id` set this field.
     """
     reuses_versions: bool = False
-    """True on a reset if the store was restored to an earlier state, and may give a known version to a different value.
+    """True if the store was restored to an earlier state, so a version seen before may now name a different value.
+
+    This field is set only together with `is_reset`.
     """
     error: KvstoreError | None = None
     """The reason why the store is unreachable. The backend keeps retrying, and a batch without an error ends the

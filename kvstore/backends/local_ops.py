@@ -32,9 +32,10 @@ from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
 
 _ABSENT = Record(LOWEST_BALLOT, LOWEST_BALLOT, False, None)
-"""The record of a key that does not exist.
+"""The placeholder record for a key that does not exist.
 
-The record has a version because a fenced read of an absent key stores it, and every stored row needs a version.
+A read with a fencing token stores that token even if the key is absent. Every stored row needs a version, so the
+placeholder has one.
 """
 
 
@@ -60,10 +61,10 @@ def validate_operation(operation: values.Operation, level: Level) -> ValidatedOp
 
 
 def validate_file_operation(operation: values.Operation, level: Level) -> ValidatedOp:
-    """Validate an operation like validate_operation(), but report its faults in the file backend's order.
+    """Validate an operation like validate_operation(), but check its fields in the order that the file backend uses.
 
-    A file and an engine check an operation's fields in different orders. Neither order may change, because the legacy
-    fingerprint of a batch includes the first error of each invalid operation.
+    The order decides which error an invalid operation gets. Older releases include that error in the hash that
+    identifies a retried batch, so neither function may change its order.
     """
     try:
         return validate_operation(operation, level)
@@ -195,11 +196,11 @@ class ReadView(msgspec.Struct, frozen=True):
     """The version that written values get."""
     now_ms: int
     receipt: values.Receipt
-    """The receipt to attach to each result."""
+    """The Receipt (consistency level and replica counts) to attach to each result."""
 
 
 def may_change(edit: edits.AtomicOperation) -> bool:
-    """Return True if the operation is a write, or a fenced read, which stores its fencing token with the key."""
+    """Return True if the operation is a write, or a read with a fencing token, which stores the token with the key."""
     return edit.writes or edit.fence is not None
 
 

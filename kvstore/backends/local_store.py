@@ -85,7 +85,7 @@ class LocalStore(ABC):
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
     ) -> values.LockLease:
-        """Acquire a lock under a new random token, and wait up to `wait_s` seconds if others hold the lock."""
+        """Acquire a lock with a new random lock token, and wait up to `wait_s` seconds if others hold the lock."""
         token = secrets.token_hex(TOKEN_BYTES)
         ttl_ms = validation.lease_ms(ttl_s * 1000)
         request = LockRequest(
@@ -113,17 +113,20 @@ class LocalStore(ABC):
     async def _run_batch(
         self, operations: Sequence[values.Operation], items: Sequence[BatchItem], level: Level, options: CallOptions
     ) -> BatchResults:
-        """Run the validated `items` of a batch. The original `operations` are needed for its fingerprint."""
+        """Run the validated `items` of a batch. The original `operations` are hashed to recognize a retry."""
 
     @abstractmethod
     async def _acquire(self, name: str, request: LockRequest, wait_s: float, timeout_s: float | None) -> LockGrant:
-        """Wait for a lock. After a failure or a cancellation, release any grant with a task from _start_cleanup()."""
+        """Wait for a lock and acquire it. If the call fails or is cancelled, release the lock in the background."""
 
     # -- helpers for the backends ----------------------------------------------------------------------------------
 
     @staticmethod
     def _finish(results: list[Any], options: CallOptions) -> list[Any]:
-        """Raise the error of a failed operation or transaction. Otherwise add the results to the call's session."""
+        """Raise the error of a failed operation or transaction.
+
+        On success, record the keys' versions in the caller's read-your-writes session, if there is one.
+        """
         if results and isinstance(results[0], KvstoreError):
             raise results[0]
         record_in_session(options, results)

@@ -44,13 +44,13 @@ class CallOptions(Struct, frozen=True):
     w: values.Count | None = None
     timeout_s: float | None = None
     idempotency_key: str | None = None
-    """The caller's own identifier for a write. A second write with the same key is replayed instead of applied."""
+    """The caller's own identifier for a write. A repeat with the same identifier only returns the first result."""
     at_least: str | None = None
-    """A version. A read returns this version of the value or a newer one."""
+    """The oldest version of the key that a read may return."""
     newer_than: str | None = None
-    """A version. A read returns the value only if its version is higher, and None otherwise."""
+    """A version that the caller already has. A read returns None unless the key has a newer version."""
     session: SessionVersions | None = None
-    """The versions that the caller has seen. A read never returns an older one, and each call adds those it sees."""
+    """The key versions that the caller has seen so far, which guarantee read-your-writes and monotonic reads."""
 
 
 class Store(Protocol):
@@ -125,9 +125,10 @@ class Store(Protocol):
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes to the keys that start with `prefix`, without end.
 
-        The stream resumes after the event id `after`. Without an id, it starts at its first batch, which the store
-        yields at once. An event may be delivered twice, or be older than a value that was read in the meantime. During
-        an outage, the store keeps retrying and yields a batch with an `error` after each failed attempt.
+        The stream resumes after the event id `after`. Without an id, the store yields a first batch at once, and
+        reports the changes from then on. An event may be delivered twice, or be older than a value that was read in the
+        meantime. During an outage, the store keeps retrying and yields a batch with an `error` after each failed
+        attempt.
         """
         ...
 
@@ -151,11 +152,11 @@ class Store(Protocol):
         ...
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Restart the lease of a held lock. Raise LockLost if the token no longer holds the lock."""
+        """Restart the lease of a held lock. Raise LockLost if the caller's lock token no longer holds it."""
         ...
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Release a held lock. Raise LockLost if the token no longer holds the lock."""
+        """Release a held lock. Raise LockLost if the caller's lock token no longer holds it."""
         ...
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
@@ -167,19 +168,19 @@ class Store(Protocol):
         ...
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Decide a vote for this candidate unless it is already decided, and return the decision.
+        """Propose a candidate in a vote, and return the vote's result. The first proposal wins permanently.
 
         `value` must be serializable as JSON.
         """
         ...
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
-        """Return the decision of a vote, or None if the vote is undecided."""
+        """Return the result of a vote, or None if no candidate has been proposed yet."""
         ...
 
 
 class DirectReads(Protocol):
-    """An optional method of a store whose data is local. Any thread may call it, with or without an event loop."""
+    """The interface of a backend that can read a key synchronously from local data, on any thread."""
 
     def read_direct(self, key: str, options: CallOptions) -> values.Value | UnsetType | None:
         """Return the value of a key, or None if the key does not exist, without waiting for another process.

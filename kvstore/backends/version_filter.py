@@ -1,7 +1,8 @@
-"""Applies sessions, `at_least` and `newer_than` to reads from a file or an engine.
+"""Enforces minimum versions on reads from a local file or an engine such as etcd.
 
-A read with a session or `at_least` is always strong on these backends. It can therefore be older than a version that
-the store has issued only if the store was restored to an earlier state.
+A read-your-writes session or the argument `at_least` sets the oldest version that a read may return, and `newer_than`
+hides a value that the caller already has. On these backends, a read with a minimum version is always strongly
+consistent. Its result can therefore be too old only if the store was restored to an earlier state.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ class VersionFilter:
     def __init__(self, key: str, options: CallOptions, version_max: int = BALLOT_MAX) -> None:
         """Parse the versions in the call options. Raise BadRequest if one of them is invalid.
 
-        A session version above `version_max` is ignored, because it comes from the store that the data was copied from.
+        If the caller's session has a version above `version_max`, that version is ignored. This store cannot have
+        issued it, so it must come from another store that the data was copied from.
         """
         self._options = options
         self._min_version = parse_version_argument("at_least", options.at_least)
@@ -50,7 +52,7 @@ class VersionFilter:
 
 
 def record_in_session(options: CallOptions, results: Iterable[object]) -> None:
-    """Record the versions of the results in the call's session, if it has one."""
+    """Record the key versions of the results in the caller's read-your-writes session, if there is one."""
     if options.session is not None:
         for result in results:
             if isinstance(result, values.Value | values.Written):

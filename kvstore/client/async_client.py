@@ -43,8 +43,8 @@ HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
 class AsyncClient(AsyncKeys):
     """An asynchronous client for a cluster, a local file or etcd.
 
-    Create it with `connect_async()` or `open_async()`. Close it with `close()`, or use it in an `async with` block. It
-    can be used on one event loop at a time.
+    Create the client with `connect_async()` or `open_async()`. Close the client with `close()`, or use it in an `async
+    with` block. An `AsyncClient` can be used on only one event loop at a time.
 
     Each call has one timeout, which covers all retries and failovers to other nodes. A failed call raises a
     `KvstoreError`, whose class tells whether the data may have changed.
@@ -82,10 +82,10 @@ class AsyncClient(AsyncKeys):
         await self.close()
 
     async def close(self) -> None:
-        """Close the client's connections and watches, and end its waits for locks. The client cannot be used
-        afterwards.
+        """Close the client's connections and watches, and end its waits for locks.
 
-        Held locks are not released. They are no longer renewed, so they become free when their leases expire.
+        A closed client cannot be used again. Closing a client does not release the locks that it holds. A closed client
+        stops renewing its locks, so they become free when their leases expire.
         """
         for holder in list(self._lease_holders):
             await holder.abandon()
@@ -99,14 +99,17 @@ class AsyncClient(AsyncKeys):
     # -- keys and values -------------------------------------------------------------------------------------------
 
     def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> AsyncSession:
-        """Create a session, whose reads never return an older version of a key than it has already written or read.
+        """Create a session, which guarantees read-your-writes and monotonic reads.
 
-        A session is useful at the weak and eventual levels. It tracks up to 128 keys, and uses the strong level for any
-        further keys, so create one session per user.
+        A session is useful at the weak and eventual consistency levels, where a read could otherwise return stale data.
+        A session remembers the versions of up to 128 keys, and uses the strong consistency level for any further keys.
+        To stay within the limit of 128 keys per session, create one session for each user of your application.
 
         Args:
-            header: The `header` of an earlier session, to continue that session. By default a new session starts.
-            consistency: The default consistency level of the session's calls. The default is the client's level.
+            header: The saved state of an earlier session to continue, taken from that session's `header` attribute. By
+                default a new session starts.
+            consistency: The default consistency level of the session's calls. By default, the session uses the client's
+                consistency level.
 
         Returns:
             The session, which has the client's methods for single keys and `txn()`.
@@ -127,20 +130,25 @@ class AsyncClient(AsyncKeys):
         r: Count | None = None,
         timeout: float | None = None,
     ) -> KeyPager:
-        """Create a cursor that reads the keys with a prefix one page at a time. Most programs use `list()` instead.
+        """Create a cursor that reads the keys with a prefix one page at a time.
+
+        Most programs use `list()` instead of `pages()`.
 
         Args:
             prefix: List only the keys that start with this text. By default all keys are listed.
-            values: If True, fetch the values too. By default `Entry.value` is None.
+            values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
             after: Start after this key, for example to resume an earlier listing.
-            limit: The maximum number of keys. By default there is no limit.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one replica otherwise.
-            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
+            limit: The maximum number of keys to list. By default all matching keys are listed.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
 
         Returns:
-            The cursor. Await its `next_page()` for a tuple of entries, until its `is_over` is True.
+            A cursor over the pages of the listing. Await the cursor's `next_page()` to get each page as a tuple of
+                entries, until the cursor's `is_over` is True.
         """
         return KeyPager(
             self._open_store,
@@ -168,20 +176,22 @@ class AsyncClient(AsyncKeys):
 
         Args:
             prefix: List only the keys that start with this text. By default all keys are listed.
-            values: If True, fetch the values too. By default `Entry.value` is None.
+            values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
             after: Start after this key, for example to resume an earlier listing.
-            limit: The maximum number of keys. By default there is no limit.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one replica otherwise.
-            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
+            limit: The maximum number of keys to list. By default all matching keys are listed.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
 
         Yields:
             One `Entry` per key.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         pager = self.pages(
             prefix, values=values, after=after, limit=limit, consistency=consistency, r=r, timeout=timeout
@@ -203,19 +213,21 @@ class AsyncClient(AsyncKeys):
 
         Args:
             prefix: Count only the keys that start with this text. By default all keys are counted.
-            progress: A function that is called after each page with the count so far. It must not block or call the
-                client.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one replica otherwise.
-            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
+            progress: A function that is called after each page of keys with the number of keys counted so far. The
+                progress function must not block or call the client.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
 
         Returns:
             The number of keys.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         prefix = to_text("prefix", prefix)
         options = self._call_options(consistency, timeout, r=r)
@@ -237,23 +249,26 @@ class AsyncClient(AsyncKeys):
         Args:
             prefix: Delete the keys that start with this text.
             all: Must be True if `prefix` is empty, to confirm that every key should be deleted.
-            progress: A function that is called after each page with the number of keys deleted so far. It must not
-                block or call the client.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            progress: A function that is called after each page with the number of keys deleted so far. The progress
+                function must not block or call the client.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". The default is a majority at the strong level, and one replica otherwise.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
+                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
+                waits for one replica.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
 
         Returns:
             The number of deleted keys.
 
         Raises:
             BadRequest: `prefix` is empty, and `all` is not True.
-            NotApplied: The call failed for another reason, and nothing was deleted.
-            OutcomeUnknown: Some keys may have been deleted, and others may remain. Call the method again, with a new
-                `idempotency_key` if you passed one.
+            NotApplied: The request was rejected or the store was unavailable, and no key was deleted.
+            OutcomeUnknown: Some keys may have been deleted, and others may remain. To delete the remaining keys, call
+                `delete_prefix()` again, with a new `idempotency_key` if you passed one.
         """
         prefix = to_text("prefix", prefix)
         options = self._call_options(consistency, timeout, idempotency_key, w=w)
@@ -273,18 +288,20 @@ class AsyncClient(AsyncKeys):
     ) -> AsyncWatch:
         """Watch the keys that start with a prefix, and receive an `Event` for each change.
 
-        The latest state of each changed key is always delivered, and never followed by an older one unless the store is
-        restored to an earlier state. Intermediate versions may be skipped. The watch reconnects by itself after an
-        outage. A synchronous watch has started when this method returns. An asynchronous watch starts when it is
-        awaited, entered or first read.
+        A watch always delivers the latest state of each changed key. If a key changes several times, a watch may skip
+        the intermediate versions. A watch never delivers an older version of a key after a newer one, unless the store
+        is restored to an earlier state. The watch reconnects by itself after an outage. A synchronous watch has already
+        started when `watch()` returns. An asynchronous watch starts when it is awaited, entered with `async with`, or
+        first read.
 
         Args:
             prefix: Watch only the keys that start with this text. By default all keys are watched.
             values: If True, `put` events contain the new value.
             initial: If True, first deliver a `put` event for each key that already exists.
-            after: The `id` of an event from an earlier watch. The new watch resumes after that event.
-            max_outage: The seconds that the watch may stay disconnected before it raises `Unavailable`. By default
-                there is no limit.
+            after: The `id` of an event from an earlier watch. The new watch resumes just after the event with this
+                `id`.
+            max_outage: The seconds that the watch may stay disconnected before it raises `Unavailable`. By default the
+                watch keeps reconnecting forever.
 
         Returns:
             The watch, which is an iterator of events and a context manager.
@@ -316,26 +333,31 @@ class AsyncClient(AsyncKeys):
     ) -> BatchResults:
         """Run many independent operations in one request. Unlike a transaction, a batch is not atomic.
 
-        Operations on the same key take effect in the order given. An operation that fails does not affect the others.
+        Operations on the same key take effect in the order given. An operation that fails does not affect the other
+        operations of the batch.
 
         Args:
             operations: Up to 1,000 `Get`, `Put` and `Delete` objects, with at most 16 MiB of values in total.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one replica otherwise.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". The default is a majority at the strong level, and one replica otherwise.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
+                waits for one replica.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
-            One result per operation, in order: a `Value` or None for a `Get`, a `Written` for a `Put` or a `Delete`,
-                and a `KvstoreError` for an operation that failed or whose outcome is unknown.
+            One result per operation, in order. The result of a `Get` is a `Value` or None, and the result of a `Put` or
+                a `Delete` is a `Written`. The result of an operation that failed, or whose outcome is unknown, is a
+                `KvstoreError`.
 
         Raises:
             TooLarge: The batch exceeds a size limit.
-            NotApplied: The whole batch failed for another reason, and nothing was written.
+            NotApplied: The whole batch was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: Each write in the batch may or may not have been applied.
             ReadFailed: The batch contains only reads, and it failed or timed out.
         """
@@ -356,18 +378,18 @@ class AsyncClient(AsyncKeys):
     ) -> AsyncLock:
         """Create an object for a distributed lock. No request is sent until the lock is acquired.
 
-        Use the object as a context manager, or call its `acquire()` and `release()`. Create a separate object for each
-        thread or task. The lock is not reentrant.
+        Use the lock object as a context manager, or call its `acquire()` and `release()`. Create a separate lock object
+        for each thread or task. The lock is not reentrant.
 
         Args:
             name: The name of the lock, 1 to 256 bytes of UTF-8 without NUL.
             ttl: The duration of the lease in seconds, from 1 to 3,600. The client renews the lease in the background.
                 If the holder dies, the lock becomes free when the lease expires.
-            wait: How many seconds to wait for the lock. None means 10 minutes, 0 means a single attempt, and `math.inf`
-                means no limit.
-            owner: The name under which others see the holder. The default is `HOSTNAME:PID`.
-            permits: How many holders the lock can have at the same time, from 1 to 100. More than 1 makes it a
-                semaphore, and all clients must then use the same number.
+            wait: How many seconds to wait for the lock. The default wait for a lock is 10 minutes, `wait=0` tries only
+                once, and `wait=math.inf` waits forever.
+            owner: The name under which other clients see the lock's holder. The default owner name is `HOSTNAME:PID`.
+            permits: How many holders the lock can have at the same time, from 1 to 100. A lock with more than one
+                permit is a semaphore, and all of its clients must pass the same `permits`.
 
         Returns:
             The lock object, which does not hold the lock yet.
@@ -381,14 +403,15 @@ class AsyncClient(AsyncKeys):
 
         Args:
             prefix: List only the locks whose names start with this text. By default all held locks are listed.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             One `LockInfo` per held lock, sorted by name.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         prefix = to_prefix("prefix", prefix)
         timeout_s = optional(to_seconds, "timeout", timeout)
@@ -399,37 +422,43 @@ class AsyncClient(AsyncKeys):
 
         Args:
             name: The name of the lock.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             The lock's holders and its number of waiters, or None if the lock is free.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         name = to_text("a lock's name", name)
         timeout_s = optional(to_seconds, "timeout", timeout)
         return await (await self._open_store()).lock_info(name, timeout_s=timeout_s)
 
     async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: float | None = None) -> Decision:
-        """Propose a candidate in a vote. The first proposal wins permanently, and every caller gets that same winner.
+        """Propose a candidate in a vote, which is a one-time decision between clients.
+
+        The first candidate that is proposed in a vote wins permanently, and every caller gets that same winner.
 
         Args:
-            name: The name of the vote, 1 to 256 bytes of UTF-8 without NUL. Use a new name for each question.
+            name: The name of the vote, 1 to 256 bytes of UTF-8 without NUL. A vote is decided only once, so use a new
+                vote name for each decision.
             candidate: The candidate to propose, 1 to 256 bytes of UTF-8 without NUL.
-            value: Data to store with the decision if this proposal wins. It must be serializable as at most 64 KiB of
-                JSON.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+            value: Data to store with the vote's result if this candidate wins. The data must be serializable as JSON,
+                and the JSON can be at most 64 KiB.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
-            The decision, whose `winner` may be another caller's candidate.
+            The result of the vote, whose `winner` may be another caller's candidate.
 
         Raises:
             TypeError: `value` is not serializable as JSON.
             TooLarge: `value` exceeds the size limit.
-            NotApplied: The call failed for another reason, and nothing was proposed.
-            OutcomeUnknown: The proposal may or may not have won. It is safe to call `vote()` again to find out.
+            NotApplied: The proposal was rejected or the store was unavailable, and no candidate was proposed.
+            OutcomeUnknown: The proposed candidate may or may not have won the vote. It is safe to call `vote()` again
+                to learn the winner.
         """
         name = to_text("a vote's name", name)
         candidate = to_owner("a candidate", candidate)
@@ -442,14 +471,15 @@ class AsyncClient(AsyncKeys):
 
         Args:
             name: The name of the vote.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
-            The decision, or None if the vote is undecided.
+            The result of the vote, or None if no candidate has been proposed yet.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         name = to_text("a vote's name", name)
         timeout_s = optional(to_seconds, "timeout", timeout)
@@ -458,17 +488,19 @@ class AsyncClient(AsyncKeys):
     def election(
         self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
     ) -> AsyncElection:
-        """Create an object for a leader election. No request is sent until the object campaigns.
+        """Create an object for a leader election. No request is sent until the candidate tries to become the leader.
 
-        Use the object as a context manager to be the leader while the block runs, or call its `campaign()` and
-        `resign()`. An election uses the lock of the same name.
+        Use the election object in a `with` block to be the leader while the block runs, or call its `campaign()` and
+        `resign()`. An election is implemented as a lock with the same name, whose holder is the leader.
 
         Args:
             name: The name of the election, 1 to 256 bytes of UTF-8 without NUL.
-            candidate: The name under which others see this candidate. The default is `HOSTNAME:PID`.
+            candidate: The name under which other clients see this candidate. The default candidate name is
+                `HOSTNAME:PID`.
             ttl: The duration of the leader's lease in seconds, from 1 to 3,600. The client renews the lease in the
                 background. If the leader dies, another candidate takes over when the lease expires.
-            wait: How many seconds to wait to become the leader. None means no limit, and 0 means a single attempt.
+            wait: How many seconds to wait to become the leader. By default a candidate waits forever, and with `wait=0`
+                it tries only once.
 
         Returns:
             The election object, which is not campaigning yet.

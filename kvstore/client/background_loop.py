@@ -119,7 +119,11 @@ class _LoopThread:
         self._started.acquire()
         start = unpatched("_thread", "start_new_thread")
         self._may_stop = start is _thread.start_new_thread
-        """False under gevent, where this thread's greenlets resolve host names and may not be freed while exiting."""
+        """Whether the background thread may be stopped.
+
+        It is False under gevent, because the thread's greenlets resolve host names and must not be freed while it
+        exits.
+        """
         if self._may_stop:
             threading.Thread(target=self._run_loop, name="kvstore client", daemon=True).start()
         else:

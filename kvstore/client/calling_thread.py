@@ -4,7 +4,7 @@ Handing a call to the background event loop costs more processor time than the r
 making such a call on this client, the caller runs the coroutine of AsyncKeys itself, and the store sends the first
 attempt over a blocking socket. When the store needs the event loop, for a timer, a probe or a retry, it suspends the
 coroutine with `await asyncio.sleep(0)`, and the loop continues that same coroutine. Concurrent calls go to the loop
-from the start, where they share requests.
+from the start, where they are combined into fewer HTTP requests.
 
 No lock is held meanwhile, so a signal handler may use the client, and a stopped caller does not delay lease renewals.
 In return, whatever a store does before it suspends must be safe while the loop runs in another thread.
@@ -42,7 +42,7 @@ class CallingThread:
         self._keys = _KeysOfOpenStore(store, consistency)
         self._is_supported = getattr(store, "can_start_on_calling_thread", False)
         self.calls: set[object] = set()
-        """One marker for each call in progress."""
+        """One placeholder per synchronous call in progress, which shows whether other threads are using the client."""
         _instances.add(self)
 
     def run(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:

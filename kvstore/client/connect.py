@@ -29,30 +29,32 @@ def connect(
 ) -> Client:
     """Create a client for a kvstore cluster, for etcd or for a local file.
 
-    No connection is made until the first call. Close the client with `close()`, or use it in a `with` block. `async
-    with kvstore.connect(...) as client` gives an `AsyncClient` instead.
+    The client does not connect until its first request. Close the client with `close()`, or use it in a `with` block.
+    `async with kvstore.connect(...) as client` gives an `AsyncClient` instead of a `Client`.
 
     Args:
-        endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each has the form
+        endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
             `etcd://HOST,HOST` for etcd (see docs/guides/engines.md).
         timeout: The default time limit of each call in seconds, including retries.
-        consistency: The default consistency level of each call: "strong", "weak" or "eventual". None uses the default
-            that the nodes are configured with.
+        consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
+            `consistency=None`, the client uses the default level that the nodes are configured with.
         routing: If True, the client learns where keys are placed, and sends each request to a node that does not have
-            to forward it. If False, the client uses the first node that responds.
+            to forward it. With `routing=False`, the client uses the first node that responds.
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
-            the write when the response is lost. If False, a lost response raises `OutcomeUnknown`.
-        token: The access token, for nodes that require authentication. The default is the environment variable
-            `KVSTORE_TOKEN`.
-        token_file: The path of a file that contains the access token. The default is `KVSTORE_TOKEN_FILE`. Like the TLS
-            files, the file is read again when it changes.
-        ca: The path of a PEM file with the CA certificates to trust. The default is `KVSTORE_CA`, or else the system's
-            CAs.
-        cert: The path of a PEM file with a client certificate, for nodes that require one. The default is
-            `KVSTORE_CERT`.
-        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. The default is
-            `KVSTORE_KEY`.
+            the write when the response is lost. With `idempotent=False`, a write whose response is lost raises
+            `OutcomeUnknown`.
+        token: The access token, for nodes that require authentication. By default the access token comes from the
+            environment variable `KVSTORE_TOKEN`.
+        token_file: The path of a file that contains the access token. By default the token file's path comes from the
+            environment variable `KVSTORE_TOKEN_FILE`. The client reloads the token file and the TLS files when they
+            change.
+        ca: The path of a PEM file with the CA certificates to trust. By default the client trusts the CA file in the
+            environment variable `KVSTORE_CA`, or else the system's CAs.
+        cert: The path of a PEM file with a client certificate, for nodes that require one. By default the certificate's
+            path comes from the environment variable `KVSTORE_CERT`.
+        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. By default the
+            private key's path comes from the environment variable `KVSTORE_KEY`.
 
     Returns:
         A synchronous client, which any number of threads can share.
@@ -82,29 +84,32 @@ def connect_async(
 ) -> AsyncClient:
     """Create an asynchronous client for a kvstore cluster, for etcd or for a local file.
 
-    No connection is made until the first call. Close the client with `close()`, or use it in an `async with` block.
+    The client does not connect until its first request. Close the client with `close()`, or use it in an `async with`
+    block.
 
     Args:
-        endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each has the form
+        endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
             `etcd://HOST,HOST` for etcd (see docs/guides/engines.md).
         timeout: The default time limit of each call in seconds, including retries.
-        consistency: The default consistency level of each call: "strong", "weak" or "eventual". None uses the default
-            that the nodes are configured with.
+        consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
+            `consistency=None`, the client uses the default level that the nodes are configured with.
         routing: If True, the client learns where keys are placed, and sends each request to a node that does not have
-            to forward it. If False, the client uses the first node that responds.
+            to forward it. With `routing=False`, the client uses the first node that responds.
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
-            the write when the response is lost. If False, a lost response raises `OutcomeUnknown`.
-        token: The access token, for nodes that require authentication. The default is the environment variable
-            `KVSTORE_TOKEN`.
-        token_file: The path of a file that contains the access token. The default is `KVSTORE_TOKEN_FILE`. Like the TLS
-            files, the file is read again when it changes.
-        ca: The path of a PEM file with the CA certificates to trust. The default is `KVSTORE_CA`, or else the system's
-            CAs.
-        cert: The path of a PEM file with a client certificate, for nodes that require one. The default is
-            `KVSTORE_CERT`.
-        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. The default is
-            `KVSTORE_KEY`.
+            the write when the response is lost. With `idempotent=False`, a write whose response is lost raises
+            `OutcomeUnknown`.
+        token: The access token, for nodes that require authentication. By default the access token comes from the
+            environment variable `KVSTORE_TOKEN`.
+        token_file: The path of a file that contains the access token. By default the token file's path comes from the
+            environment variable `KVSTORE_TOKEN_FILE`. The client reloads the token file and the TLS files when they
+            change.
+        ca: The path of a PEM file with the CA certificates to trust. By default the client trusts the CA file in the
+            environment variable `KVSTORE_CA`, or else the system's CAs.
+        cert: The path of a PEM file with a client certificate, for nodes that require one. By default the certificate's
+            path comes from the environment variable `KVSTORE_CERT`.
+        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. By default the
+            private key's path comes from the environment variable `KVSTORE_KEY`.
 
     Returns:
         An asynchronous client, for use on one event loop at a time.

@@ -77,17 +77,20 @@ class AsyncKeys(ABC):
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            at_least: A version of this key, or the result of an earlier read or write. The read never returns an older
-                version, at any consistency level.
-            newer_than: A version of this key, or the result of an earlier read or write. The read returns None unless
-                the key has a newer version.
-            fence: A held lock or election, or a `Fence`. After this read, earlier holders of that lock can no longer
-                write the key. Use it when the value decides what you write under the lock. It requires the strong
-                level.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one replica otherwise.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+            at_least: The oldest acceptable version of the key, given as a string or as the result of an earlier read or
+                write. At any consistency level, the read never returns a version older than `at_least`.
+            newer_than: A version of the key that you already have, given as a string or as the result of an earlier
+                read or write. The read returns None unless the key's version is newer than `newer_than`.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. After a read with a
+                fencing token, writes to the key with an older token of the same lock are rejected. Pass `fence` to a
+                read if you will write something based on the value while you hold the lock. A read with `fence`
+                requires the strong consistency level.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             The value with its version and metadata, or None if the key does not exist.
@@ -97,7 +100,7 @@ class AsyncKeys(ABC):
             LockLost: The lock in `fence` is no longer held.
             VersionLost: The store no longer has the version that `at_least` or the session requires.
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         operation = Get(to_text("a key", key), to_fence(fence))
         options = self._call_options(consistency, timeout, r=r)
@@ -114,17 +117,19 @@ class AsyncKeys(ABC):
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one replica otherwise.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             True if the key exists.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         key = to_text("a key", key)
         options = self._call_options(consistency, timeout, r=r)
@@ -148,28 +153,32 @@ class AsyncKeys(ABC):
     ) -> Written:
         """Write a value under a key, replacing any existing value.
 
-        A write with `if_match`, `create` or `keep_ttl` runs at the strong level, whatever the client's default is. A
-        write with `fence` requires the strong level too.
+        A write with `if_match`, `create` or `keep_ttl` uses the strong consistency level, whatever the client's default
+        level is. A write with `fence` requires the strong consistency level.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            value: The value, as bytes or as a str, which is stored as UTF-8. The size limit is 1 MiB by default.
-            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
-                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
-                default the write is unconditional.
-            create: If True, write only if the key does not exist. This cannot be combined with `if_match`.
-            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
-                already used the key.
-            ttl: The seconds until the value expires, from 0.1 to ten years. By default the value never expires.
+            value: The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            create: If True, write only if the key does not exist. `create` cannot be combined with `if_match`.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
-            content_type: The media type to store with the value. The default is "application/octet-stream".
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            content_type: The media type to store with the value. The default content type is
+                "application/octet-stream".
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". The default is a majority at the strong level, and one replica otherwise.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
+                waits for one replica.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             The new version of the key, and how many replicas have stored it.
@@ -181,7 +190,7 @@ class AsyncKeys(ABC):
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
             TooLarge: The value exceeds the size limit.
-            NotApplied: The write failed for another reason, and nothing was written.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         put = Put(key, value, if_match, create, fence, ttl, content_type, keep_ttl)
@@ -200,22 +209,25 @@ class AsyncKeys(ABC):
     ) -> Written:
         """Delete a key. Deleting a key that does not exist succeeds.
 
-        A delete with `if_match` runs at the strong level, whatever the client's default is. A delete with `fence`
-        requires the strong level too.
+        A delete with `if_match` uses the strong consistency level, whatever the client's default level is. A delete
+        with `fence` requires the strong consistency level.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
-                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
-                default the write is unconditional.
-            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
-                already used the key.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". The default is a majority at the strong level, and one replica otherwise.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
+                waits for one replica.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             The version of the deletion, and how many replicas have stored it.
@@ -224,7 +236,7 @@ class AsyncKeys(ABC):
             VersionMismatch: The `if_match` condition does not hold.
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
-            NotApplied: The write failed for another reason, and nothing was written.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         return await self._write(Delete(key, if_match, fence), consistency, w, idempotency_key, timeout)
@@ -241,20 +253,25 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Written:
-        """Atomically write or delete a key if it is in the expected state. The call always runs at the strong level.
+        """Atomically write or delete a key if the key has the expected value or version.
+
+        `compare_and_set()` always uses the strong consistency level.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            expected: Bytes or a str that the current value must equal; or the result of an earlier read or write, whose
-                version the key must still have; or None if the key must not exist.
-            value: The new value, as bytes or as a str. None deletes the key.
-            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
-                already used the key.
-            ttl: The seconds until the value expires, from 0.1 to ten years. By default the value never expires.
-            content_type: The media type to store with the value. The default is "application/octet-stream".
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+            expected: The value or version that the key must have. If `expected` is bytes or a str, the key's current
+                value must equal it. If `expected` is the result of an earlier read or write, the key must still have
+                that version. If `expected` is None, the key must not exist.
+            value: The new value, as bytes or as a str. With `value=None`, the key is deleted.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
+            content_type: The media type to store with the value. The default content type is
+                "application/octet-stream".
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             The new version of the key, and how many replicas have stored it.
@@ -265,7 +282,7 @@ class AsyncKeys(ABC):
             ValueError: `value` is None, and `ttl` or `content_type` is given.
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
-            NotApplied: The write failed for another reason, and nothing was written.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         if value is None and (ttl is not None or content_type is not None):
@@ -300,33 +317,36 @@ class AsyncKeys(ABC):
     ) -> Written | None:
         """Read a key, compute its new value with a function, and write the result without losing concurrent writes.
 
-        If another client writes the key in between, the update reads the key and calls the function again. The call
-        always runs at the strong level. As with `put()`, the old TTL and content type are dropped by default.
+        If another client writes the key between the read and the write, `update()` reads the key again and recomputes
+        the new value. An update always uses the strong consistency level. Like `put()`, `update()` drops the key's old
+        TTL and content type by default.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            function: Receives the result of `get()`, which is None if the key does not exist. It returns the new value,
-                or None to leave the key unchanged. It runs in the caller's thread and may run several times, so it
-                should have no side effects.
-            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
-                already used the key.
-            ttl: The seconds until the value expires, from 0.1 to ten years. By default the value never expires.
+            function: The update function, which receives the key's current `Value`, or None if the key does not exist.
+                The update function returns the new value, or None to leave the key unchanged. The update function runs
+                in the caller's thread and may run several times, so it should have no side effects.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
-            content_type: The media type to store with the value. The default is "application/octet-stream".
+            content_type: The media type to store with the value. The default content type is
+                "application/octet-stream".
             keep_content_type: If True and the key exists, the new value keeps the old value's content type, and
                 `content_type` is ignored.
-            timeout: The seconds after which the update stops retrying. Each read and write has the client's timeout.
+            timeout: The seconds after which the update stops retrying. Each individual read and write of the update
+                uses the client's default timeout.
 
         Returns:
             The new version of the key, or None if the function returned None.
 
         Raises:
-            VersionMismatch: Other clients kept writing the key until the timeout. Nothing was written.
+            VersionMismatch: Other clients kept writing the key until the timeout, so the update wrote nothing.
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
-            ReadFailed: A read failed or timed out. Nothing was written.
-            NotApplied: The write failed for another reason, and nothing was written.
+            ReadFailed: Reading the key failed or timed out, so the update wrote nothing.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         attempts = UpdateAttempts(timeout)
@@ -363,24 +383,27 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Atomically add to a counter, which is stored as a decimal integer. The call always runs at the strong level.
+        """Atomically add to a counter, which is stored as a decimal integer.
+
+        `incr()` always uses the strong consistency level.
 
         Args:
-            key: The key of the counter. A key that does not exist counts as 0.
-            by: The amount to add, which may be negative.
-            min: The lowest allowed result. By default there is no limit.
-            max: The highest allowed result. By default there is no limit.
+            key: The key of the counter. A counter that does not exist yet starts at 0.
+            by: The amount to add to the counter, which may be negative.
+            min: The lowest value that the counter may reach. By default the counter has no minimum.
+            max: The highest value that the counter may reach. By default the counter has no maximum.
             ttl: The seconds until the key expires, if this call creates the key. An existing key keeps its expiry time.
-            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
-                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
-                default the write is unconditional.
-            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
-                already used the key.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
             w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                default and the minimum is a majority.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             The new value of the counter.
@@ -391,7 +414,7 @@ class AsyncKeys(ABC):
             VersionMismatch: The `if_match` condition does not hold.
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
-            NotApplied: The write failed for another reason, and nothing was written.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         total: int = await self._atomic_update(
@@ -412,23 +435,26 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Written:
-        """Atomically append data to the value of a key. The call always runs at the strong level.
+        """Atomically append data to the value of a key.
+
+        `append()` always uses the strong consistency level.
 
         Args:
-            key: The key. It is created if it does not exist.
+            key: The key to append to, which is created if it does not exist.
             value: The data to append, as bytes or as a str, which is stored as UTF-8.
             ttl: The seconds until the key expires, if this call creates the key. An existing key keeps its expiry time.
             content_type: The media type of the value, if this call creates the key.
-            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
-                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
-                default the write is unconditional.
-            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
-                already used the key.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
             w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                default and the minimum is a majority.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             The new version of the key, and how many replicas have stored it.
@@ -438,7 +464,7 @@ class AsyncKeys(ABC):
             VersionMismatch: The `if_match` condition does not hold.
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
-            NotApplied: The write failed for another reason, and nothing was written.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         operation = Append(key, value, ttl, content_type, if_match, fence)
@@ -456,23 +482,25 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> bool:
-        """Set or remove the TTL of a key without changing its value. The call always runs at the strong level.
+        """Set or remove the TTL of a key without changing its value.
 
-        The key gets a new version.
+        `touch()` gives the key a new version, and always uses the strong consistency level.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            ttl: The seconds from now until the key expires, from 0.1 to ten years. None makes the key permanent.
-            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
-                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
-                default the write is unconditional.
-            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
-                already used the key.
+            ttl: The key's new time to live in seconds, from 0.1 seconds to ten years. With `ttl=None`, the key never
+                expires.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
             w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                default and the minimum is a majority.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             True if the TTL was changed, and False if the key does not exist.
@@ -481,7 +509,7 @@ class AsyncKeys(ABC):
             VersionMismatch: The `if_match` condition does not hold.
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
-            NotApplied: The write failed for another reason, and nothing was written.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         try:
@@ -504,25 +532,29 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Value | None:
-        """Atomically write a value and return the value that it replaces. The call always runs at the strong level.
+        """Atomically write a value and return the value that it replaces.
+
+        `getset()` always uses the strong consistency level.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            value: The value, as bytes or as a str, which is stored as UTF-8. The size limit is 1 MiB by default.
-            ttl: The seconds until the value expires, from 0.1 to ten years. By default the value never expires.
+            value: The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB.
+            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
-            content_type: The media type to store with the value. The default is "application/octet-stream".
-            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
-                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
-                default the write is unconditional.
-            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
-                already used the key.
+            content_type: The media type to store with the value. The default content type is
+                "application/octet-stream".
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
             w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                default and the minimum is a majority.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
             The previous value, or None if the key did not exist.
@@ -532,7 +564,7 @@ class AsyncKeys(ABC):
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
             TooLarge: The value exceeds the size limit.
-            NotApplied: The write failed for another reason, and nothing was written.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         operation = GetSet(key, value, ttl, content_type, keep_ttl, if_match, fence)
@@ -548,28 +580,34 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> list[Any]:
-        """Run a transaction: apply all operations atomically, or none. The call always runs at the strong level.
+        """Run a transaction: apply all operations atomically, or none.
+
+        `txn()` always uses the strong consistency level.
 
         A transaction can have 1,000 comparisons and operations in total, and can change 100 keys.
 
         Args:
-            operations: `Get`, `Put`, `Delete`, `Incr`, `Append`, `Touch` and `GetSet` objects. Each operation sees the
-                effects of the operations before it.
-            compare: `Compare` objects, which must all hold for the operations to be applied.
+            operations: The operations of the transaction, as `Get`, `Put`, `Delete`, `Incr`, `Append`, `Touch` and
+                `GetSet` objects. Each operation of a transaction sees the effects of the operations before it.
+            compare: The conditions of the transaction, as `Compare` objects. The transaction is applied only if all of
+                its conditions hold.
             w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                default and the minimum is a majority.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
-                same identifier within ten minutes returns the first result and writes nothing.
-            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
 
         Returns:
-            One result per operation, in order. Each result is what the method of the same name would return.
+            One result per operation, in order. Each operation has the same result as the matching client method, so a
+                `Get` gives what `get()` would return.
 
         Raises:
             ConditionFailed: A comparison does not hold, or an operation failed, such as a `Touch` of a key that does
-                not exist. The error's `key` names the key. Nothing was written.
+                not exist. The transaction wrote nothing, and the error's `key` attribute says which key caused the
+                failure.
             TooLarge: The transaction exceeds a size limit.
-            NotApplied: The write failed for another reason, and nothing was written.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         operations = [*operations]

@@ -3,8 +3,9 @@
 If the lock is lost inside `async with`, the block's task is cancelled, and leaving the block raises LockLost. This
 works like asyncio.timeout(), so a cancellation from outside is never confused with the loss of the lock.
 
-An object represents one grant at a time, because `fence=lock` and release() cannot tell which grant their caller means.
-It refuses to acquire while another thread or task may still be using the previous grant, even an expired one.
+A lock object represents one acquisition at a time, because `fence=lock` and release() could not tell which of several
+acquisitions their caller means. The object refuses to acquire again while another thread or task may still rely on the
+previous acquisition, even if its lease has expired.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from kvstore.errors import KvstoreError, LockLost
 from kvstore.values import Fence, LockLease
 
 DISCARD_TIMEOUT_S = 1.0
-"""The timeout for releasing a grant that cannot be used. It is short, because the lease expires anyway."""
+"""The timeout for releasing a lock that was acquired but cannot be used. It is short, as the lease expires anyway."""
 RETRY_S = 0.2
-"""The pause before a waiter tries again to confirm its grant during an outage."""
+"""The pause between attempts to renew a newly acquired lock while the store is unavailable."""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -38,7 +39,7 @@ log = logging.getLogger("kvstore.client")
 
 @dataclass(eq=False)
 class Acquisition:
-    """One call of acquire(), or one `with` block, and the grant that it obtained."""
+    """The state of one attempt to acquire and hold a lock, made by acquire() or by a `with` block."""
 
     caller: threading.Thread | asyncio.Task[Any] | None
     is_block: bool = False
@@ -57,7 +58,7 @@ class Acquisition:
             await self.wait_ended.wait()
 
     def is_in_use_by_other_caller(self, other: Acquisition) -> bool:
-        """Return True if this acquisition belongs to a running thread or task that is not the caller of `other`."""
+        """Return True if the thread or task that acquired the lock still runs, and is not the caller of `other`."""
         caller = self.caller
         if caller is None or caller is other.caller or self.pid != other.pid:
             return False
@@ -76,7 +77,8 @@ def coroutine_function(function: Function) -> Function:
 class AsyncLeaseHolder:
     """The base class of AsyncLock and AsyncElection: a context manager that acquires, renews and releases a lease.
 
-    One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
+    One object represents one acquisition of the lock at a time. The object can acquire the lock again after a release,
+    or after the lock was lost.
     """
 
     _DEFAULT_WAIT_S = WAIT_S_MAX
@@ -100,25 +102,25 @@ class AsyncLeaseHolder:
         self.name = name
         """The name of the lock or the election."""
         self.owner = default_owner() if owner is None else owner
-        """The name under which others see this holder, for example in `lock_info()`."""
+        """The name under which other clients see this lock holder, for example in `lock_info()`."""
         self._open_store = opened
         self._clock = clock
         self._ttl_s = ttl_s
         self._permits = permits
         self._wait_s = self._DEFAULT_WAIT_S if wait_s is None else wait_s
         self._current: Acquisition | None = None
-        """The acquisition that is waiting, holds the lock, or has lost it and was not released yet."""
+        """The current lock acquisition, which is waiting, holds the lock, or has lost the lock without releasing it."""
         self._block: Acquisition | None = None
-        """The acquisition whose `with` block has not been left yet."""
+        """The lock acquisition of the `with` block that is currently running, if any."""
         self._releasing: asyncio.Task[None] | None = None
-        """The latest release, until a caller has seen its result."""
+        """The background task that releases the lock. It is kept until a caller has seen its result."""
         self._body: asyncio.Task[object] | None = None
         self._is_cancelling = False
         self._cancelling_before = 0
 
     @property
     def is_held(self) -> bool:
-        """True if this object holds the lock and its lease has certainly not expired. No request is sent."""
+        """True if this lock object holds the lock, and the lease has not expired according to the local clock."""
         renewer = self._renewer
         return renewer is not None and renewer.is_held
 
@@ -127,39 +129,44 @@ class AsyncLeaseHolder:
         """The lock's name and fencing token as a `Fence`, which can be passed as `fence=` in any process.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
+            LockLost: This lock object does not hold the lock, or has lost it.
         """
         return Fence(self.name, self._require_held().lease.fence)
 
     @property
     def token(self) -> str:
-        """The secret token with which the holder renews and releases the lock. This is not the fencing token.
+        """The secret token with which the holder renews and releases the lock.
+
+        The secret lock token is different from the fencing token.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
+            LockLost: This lock object does not hold the lock, or has lost it.
         """
         return self._require_held().lease.token
 
     def check(self) -> None:
-        """Raise an error unless this object still holds the lock. No request is sent.
+        """Raise an error unless this lock object still holds the lock. `check()` sends no request to the store.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
+            LockLost: This lock object does not hold the lock, or has lost it.
         """
         self._require_held()
 
     async def renew(self) -> None:
-        """Restart the lease now. This is rarely needed, because the client renews the lease in the background.
+        """Renew the lock's lease now.
+
+        Calling `renew()` is rarely needed, because the client renews the lease in the background.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
-            KvstoreError: The renewal failed for another reason. The current lease remains valid until it expires.
+            LockLost: This lock object does not hold the lock, or has lost it.
+            KvstoreError: The renewal failed, for example because the store is unavailable. After a failed renewal, the
+                lock stays held until its current lease expires.
         """
         await self._require_held().renew()
 
     @coroutine_function
     def take(self) -> Coroutine[Any, Any, None]:
-        """Acquire the lock. This is the implementation of `acquire()` and `campaign()`, and raises the same errors."""
+        """Acquire the lock. `take()` implements `acquire()` and `campaign()`, and raises the same errors."""
         # This is not an `async def`, so that the recorded caller is the task that calls the method, even if another
         # task awaits the result, as in `asyncio.wait_for(lock.acquire(), 5)`.
         try:
@@ -175,7 +182,7 @@ class AsyncLeaseHolder:
             margin_s: Return when no more than this many seconds of the lease remain.
 
         Raises:
-            LockLost: This object does not hold the lock when the method is called.
+            LockLost: This lock object does not hold the lock when the method is called.
         """
         renewer = self._require_held()
         while renewer is self._renewer and renewer.is_held and renewer.left_s > margin_s:
@@ -186,19 +193,21 @@ class AsyncLeaseHolder:
                     await asyncio.sleep(renewer.left_s - margin_s)
 
     async def give_back(self) -> None:
-        """Release the lock. This is the implementation of `release()` and `resign()`, and raises the same errors.
+        """Release the lock. `give_back()` implements `release()` and `resign()`, and raises the same errors.
 
-        If the call is cancelled, the release continues in the background, and a second call waits for it. In a forked
-        child process nothing is released, because the lock belongs to the parent.
+        If `give_back()` is cancelled, the lock is still released in the background, and a second call waits for that
+        release. In a forked child process `give_back()` releases nothing, because the lock belongs to the parent
+        process.
         """
         if self._renewer is None and self._releasing is None:
             raise RuntimeError(f"Cannot release the lock {self.name!r}: it is not held by this object.")
         await self._release()
 
     async def abandon(self) -> None:
-        """Stop waiting for the lock and stop renewing it, without releasing it. The client calls this when it closes.
+        """Stop waiting for the lock and stop renewing it, without releasing it.
 
-        A release that is already in progress is allowed to finish.
+        The client calls `abandon()` on its locks when the client is closed. If the lock is already being released,
+        `abandon()` lets the release finish.
         """
         if self._current is not None:
             await self._current.end_wait()
@@ -249,7 +258,10 @@ class AsyncLeaseHolder:
             problem = "was lost by another thread or task, which has not released this object yet"
         else:
             return
-        raise RuntimeError(f"The lock {self.name!r} {problem}. Create a separate object for each thread or task.")
+        raise RuntimeError(
+            f"Lock object already in use: the lock {self.name!r} {problem}. Create a separate lock object for each "
+            "thread or task."
+        )
 
     async def _wait_for_grant(self, store: Store) -> LeaseRenewer:
         """Wait until the lock is granted and most of its lease is known to remain."""
@@ -273,7 +285,7 @@ class AsyncLeaseHolder:
                 raise
 
     async def _confirm(self, store: Store, lease: LockLease, end_s: float) -> LeaseRenewer:
-        """Renew a grant that arrived after a wait, because the client cannot know how much of its lease remains."""
+        """Renew a lock that was granted after a wait, because the client cannot know how much of its lease remains."""
         while True:
             renewer = LeaseRenewer(store, lease, self._clock(), self._cancel_body, self._clock)
             try:
@@ -289,7 +301,7 @@ class AsyncLeaseHolder:
                 raise renewer.lost_error()
 
     async def _undo(self, acquisition: Acquisition) -> None:
-        """Cancel or release an acquisition whose thread was interrupted. Other acquisitions are not affected."""
+        """Stop waiting for the lock, or release it, after the thread that made this acquisition was interrupted."""
         await acquisition.end_wait()
         if self._block is acquisition:
             await self._exit_block(acquisition)
@@ -299,7 +311,7 @@ class AsyncLeaseHolder:
     # -- releasing --------------------------------------------------------------------------------------------------
 
     async def _release(self) -> None:
-        """Release the current grant, or wait for the release that an earlier, cancelled call began."""
+        """Release the lock, or wait for the release that an earlier, cancelled call began."""
         if (renewer := self._renewer) is not None:
             self._current = None
             renewer.stop()
@@ -317,7 +329,7 @@ class AsyncLeaseHolder:
         await store.release(self.name, renewer.lease.token, timeout_s=min(renewer.left_s, store.timeout_s))
 
     async def _discard(self, store: Store, lease: LockLease) -> None:
-        """Try to release a grant that will not be used. A failure is only logged, because the lease expires anyway."""
+        """Try to release a lock that will not be used. A failure is only logged, because the lease expires anyway."""
         try:
             await store.release(self.name, lease.token, timeout_s=DISCARD_TIMEOUT_S)
         except KvstoreError as error:
@@ -379,7 +391,7 @@ class AsyncLeaseHolder:
     async def leave(self) -> None:
         """Release the lock if this object still has it, as the end of an `async with` block does.
 
-        If the store is unavailable, the method logs a warning, and the lock becomes free when its lease expires.
+        If the store is unavailable, `leave()` logs a warning, and the lock becomes free when its lease expires.
 
         Raises:
             LockLost: The lock had already been lost.
@@ -392,7 +404,10 @@ class AsyncLeaseHolder:
             log.warning("could not release the lock %r; it becomes free when its lease expires: %s", self.name, error)
 
     async def _exit_block(self, block: Acquisition | None) -> None:
-        """End a `with` block. If that block has already ended, do nothing, so that a later grant is not released."""
+        """Release the lock at the end of a `with` block.
+
+        If that block has already ended, do nothing, so that a later acquisition of the lock is not released.
+        """
         if block is self._block:
             self._block = None
             await self.leave()
@@ -404,7 +419,10 @@ class AsyncLeaseHolder:
             self._body.cancel(f"the lock {self.name!r} is lost")
 
     def _uncancel_body(self, body: asyncio.Task[object], error: BaseException | None) -> bool:
-        """Withdraw the cancellation from _cancel_body(). Return True if that cancellation alone caused `error`."""
+        """Undo the task cancellation that signalled the loss of the lock.
+
+        Return True if that cancellation alone caused `error`.
+        """
         self._is_cancelling = False
         has_no_other_cancellation = body.uncancel() <= self._cancelling_before
         return has_no_other_cancellation and isinstance(error, asyncio.CancelledError)

@@ -1,8 +1,8 @@
-"""Renews the lease of one lock grant in the background, and detects when the lease has expired.
+"""Renews the lease of a held lock in the background, and detects when the lease has expired.
 
 The holder counts its lease on its own monotonic clock, starting before it sends the request that obtains or renews the
-lease. A node or client that may take the lock over starts counting only after it has seen the grant. The holder's count
-therefore ends first, whatever the wall clocks say and however long messages take (see
+lease. A node or client that may take the lock over starts counting only after it has seen the new lease. The holder's
+count therefore ends first, whatever the wall clocks say and however long messages take (see
 cluster/model/locks/lease_tracker.py).
 
 The holder cannot detect a machine that sleeps with its clock stopped, or a pause between checking the clock and acting.

@@ -18,16 +18,18 @@ class AsyncLock(AsyncLeaseHolder):
     """A distributed lock or semaphore, created by `AsyncClient.lock()`.
 
     An `async with` block acquires the lock, renews its lease in the background, and releases it at the end. If the lock
-    is lost in the meantime, the block is cancelled and raises `LockLost`. Pass `fence=lock` to the reads and writes
-    that the lock protects, so that the store rejects them once a later holder has used the key.
+    is lost inside an `async with` block, the block is cancelled and raises `LockLost`. Pass `fence=lock` to the reads
+    and writes that the lock protects, so that the store rejects them once a later holder has used the key.
     """
 
     @property
     def fence(self) -> int:
-        """The fencing token of the current grant. Each grant of a lock has a higher token than all earlier grants.
+        """The fencing token that this holder got when it acquired the lock.
+
+        Each acquisition of a lock gets a higher fencing token than all earlier acquisitions.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
+            LockLost: This lock object does not hold the lock, or has lost it.
         """
         return self.fenced.fence
 
@@ -35,14 +37,15 @@ class AsyncLock(AsyncLeaseHolder):
     def acquire(self) -> Coroutine[Any, Any, None]:
         """Wait for the lock, acquire it, and renew its lease in the background until `release()`.
 
-        The wait lasts for at most the `wait` that was passed to `lock()`. If the lock is lost later, your code is not
-        interrupted, so use `is_held` or `check()` to find out.
+        `acquire()` waits for at most the `wait` seconds that were passed to `lock()`. Losing the lock after `acquire()`
+        does not interrupt your code, so use `is_held` or `check()` to detect the loss.
 
         Raises:
-            LockHeld: Others still held the lock when the wait ended.
-            RuntimeError: This object already holds the lock or is in use by another thread or task, or the client was
-                closed.
-            KvstoreError: The request is invalid or not permitted, or the store was unavailable when the wait ended.
+            LockHeld: Another client still held the lock when the waiting time ran out.
+            RuntimeError: This lock object already holds the lock or is in use by another thread or task, or the client
+                was closed.
+            KvstoreError: The request is invalid or not permitted, or the store was still unavailable when the waiting
+                time ran out.
         """
         return self.take()
 
@@ -51,8 +54,9 @@ class AsyncLock(AsyncLeaseHolder):
 
         Raises:
             LockLost: The lock had already been lost, so others may have held it in the meantime.
-            RuntimeError: This object has not acquired the lock.
-            KvstoreError: The release failed for another reason. The lock becomes free when its lease expires.
+            RuntimeError: This lock object has not acquired the lock.
+            KvstoreError: The release failed, for example because the store is unavailable. The lock becomes free when
+                its lease expires.
         """
         await self.give_back()
 
@@ -60,15 +64,16 @@ class AsyncLock(AsyncLeaseHolder):
 class AsyncElection(AsyncLeaseHolder):
     """One candidate's part in a leader election, created by `AsyncClient.election()`.
 
-    An `async with` block waits until the candidate is the leader, and resigns at the end. If the leadership is lost in
-    the meantime, the block is cancelled and raises `LockLost`. You can pass `fence=election` to reads and writes.
+    An `async with` block waits until the candidate is the leader, and resigns at the end. If the leadership is lost
+    inside an `async with` block, the block is cancelled and raises `LockLost`. Pass `fence=election` to reads and
+    writes, so that the store rejects them once a later leader has used the key.
     """
 
     _DEFAULT_WAIT_S = math.inf
 
     @property
     def candidate(self) -> str:
-        """The name under which this object campaigns. Others see it as `Leader.leader` while this object leads."""
+        """The name of this candidate, which other clients see in `Leader.leader` while this candidate is the leader."""
         return self.owner
 
     @property
@@ -82,19 +87,22 @@ class AsyncElection(AsyncLeaseHolder):
 
     @property
     def is_leader(self) -> bool:
-        """True if this candidate is the leader and its lease has certainly not expired. No request is sent."""
+        """True if this candidate is the leader, and its lease has not expired according to the local clock."""
         return self.is_held
 
     @coroutine_function
     def campaign(self) -> Coroutine[Any, Any, None]:
         """Wait to become the leader, and remain the leader until `resign()`.
 
-        If the leadership is lost later, your code is not interrupted, so use `is_leader` or `check()` to find out.
+        Losing the leadership after `campaign()` does not interrupt your code, so use `is_leader` or `check()` to detect
+        the loss.
 
         Raises:
-            LockHeld: Another candidate was still the leader when the `wait` passed to `election()` ended.
-            RuntimeError: This object already leads or is in use by another thread or task, or the client was closed.
-            KvstoreError: The request is invalid or not permitted, or the store was unavailable when the wait ended.
+            LockHeld: Another candidate was still the leader when the waiting time (`wait`) ran out.
+            RuntimeError: This candidate is already the leader, another thread or task is using the election object, or
+                the client was closed.
+            KvstoreError: The request is invalid or not permitted, or the store was still unavailable when the waiting
+                time ran out.
         """
         return self.take()
 
@@ -103,20 +111,21 @@ class AsyncElection(AsyncLeaseHolder):
 
         Raises:
             LockLost: The leadership had already been lost.
-            RuntimeError: This object has not won the election.
-            KvstoreError: The request failed for another reason. The leadership ends when its lease expires.
+            RuntimeError: This candidate has not won the election.
+            KvstoreError: The resignation failed, for example because the store is unavailable. After a failed
+                resignation, the leadership ends when the leader's lease expires.
         """
         await self.give_back()
 
     async def leader(self) -> Leader | None:
-        """Look up the current leader of the election. This works without campaigning.
+        """Look up the current leader of the election. A client can call `leader()` without being a candidate.
 
         Returns:
             The leader and its term, or None if there is no leader.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         info = await (await self._open_store()).lock_info(self.name, timeout_s=None)
         return None if info is None else Leader(info.name, info.holder, info.fence)

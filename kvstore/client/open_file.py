@@ -21,13 +21,13 @@ def open(path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistenc
     """Create a client that stores its data in a local file, without a server.
 
     Any number of processes on this host can use the file at the same time. Close the client with `close()`, or use it
-    in a `with` block. `async with kvstore.open(...) as db` gives an `AsyncClient` instead.
+    in a `with` block. `async with kvstore.open(...) as db` gives an `AsyncClient` instead of a `Client`.
 
     Args:
         path: The path of the database file. The first call on the client creates the file if it does not exist.
         timeout: The default time limit of each call in seconds.
-        consistency: The default consistency level of each call. None means "strong". On a file, all levels give the
-            same guarantees.
+        consistency: The default consistency level of each call, which is "strong" if omitted. On a local file, all
+            consistency levels give the same guarantees.
 
     Returns:
         A synchronous client, which any number of threads can share.
@@ -46,8 +46,8 @@ def open_async(
     Args:
         path: The path of the database file. The first call on the client creates the file if it does not exist.
         timeout: The default time limit of each call in seconds.
-        consistency: The default consistency level of each call. None means "strong". On a file, all levels give the
-            same guarantees.
+        consistency: The default consistency level of each call, which is "strong" if omitted. On a local file, all
+            consistency levels give the same guarantees.
 
     Returns:
         An asynchronous client, for use on one event loop at a time.

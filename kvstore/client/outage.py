@@ -13,7 +13,7 @@ from kvstore.errors import KvstoreError, Unavailable
 T = TypeVar("T")
 
 WARN_AFTER_S = 2.0
-"""A failover to another node takes less time than this, and is not worth a warning."""
+"""How long a watch is disconnected before it logs a warning. An ordinary failover takes less time."""
 log = logging.getLogger("kvstore.client")
 
 
@@ -52,7 +52,7 @@ class Outage:
         self._has_warned = False
 
     def cancel_warning(self) -> None:
-        """Drop the warning that is not yet due, because the outage or the watch has ended."""
+        """Cancel the scheduled log warning about a disconnected watch, because the outage or the watch has ended."""
         if self._warning is not None:
             self._warning.cancel()
             self._warning = None

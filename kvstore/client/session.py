@@ -14,8 +14,8 @@ class AsyncSession(AsyncKeys):
     """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
 
     A read through the session never returns an older version of a key than the session has already written or read.
-    Create a session with the client's `session()` method. It has the client's methods for single keys and `txn()`, and
-    works until the client is closed.
+    Create a session with the client's `session()` method. A session has the same single-key methods and `txn()` as its
+    client, and works until the client is closed.
     """
 
     def __init__(self, opened: StoreOpener, consistency: Consistency | None, header: str | None) -> None:
@@ -23,7 +23,7 @@ class AsyncSession(AsyncKeys):
         try:
             versions = SessionVersions(optional(to_text, "header", header) or NEW)
         except ValueError as error:
-            raise BadRequest(f"Invalid header: {error}.", code="bad-parameter", parameter="header") from None
+            raise BadRequest(f"Invalid session header: {error}.", code="bad-parameter", parameter="header") from None
         super().__init__(consistency, versions)
         self._open_client_store = opened
 
@@ -31,7 +31,8 @@ class AsyncSession(AsyncKeys):
     def header(self) -> str:
         """The current state of the session as text, for example to store in a cookie.
 
-        To continue the session, pass the text to `session()` on any client, or send it in the HTTP header `KV-Session`.
+        To continue a session elsewhere, pass its `header` text to `session()` on any client, or send it in the HTTP
+        header `KV-Session`.
         """
         return str(self._session)
 

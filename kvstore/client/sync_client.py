@@ -70,7 +70,7 @@ def _key_call(
 def _direct_first(
     get: Callable[Concatenate[SyncKeys, Params], Value | None],
 ) -> Callable[Concatenate[Client, Params], Value | None]:
-    """Wrap get() so that it first tries a direct read in the calling thread, if the backend and arguments allow it."""
+    """Wrap get() so that it first tries to read a local file on the caller's thread, bypassing the event loop."""
     direct_arguments = {"consistency", "timeout"}
 
     @wraps(get)
@@ -142,7 +142,7 @@ class SyncKeys(ABC):
                 attempts.record_conflict(error)
 
     def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
-        """Run a call on the background loop. A session always does so, because its versions are not thread-safe."""
+        """Run a single-key call on the background event loop. Sessions always do, as their state is not thread-safe."""
         return self._run(lambda: work(self._async))
 
     @abstractmethod
@@ -154,8 +154,8 @@ class Session(SyncKeys):
     """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
 
     A read through the session never returns an older version of a key than the session has already written or read.
-    Create a session with the client's `session()` method. It has the client's methods for single keys and `txn()`, and
-    works until the client is closed.
+    Create a session with the client's `session()` method. A session has the same single-key methods and `txn()` as its
+    client, and works until the client is closed.
     """
 
     def __init__(self, client: Client, session: AsyncSession) -> None:
@@ -166,7 +166,8 @@ class Session(SyncKeys):
     def header(self) -> str:
         """The current state of the session as text, for example to store in a cookie.
 
-        To continue the session, pass the text to `session()` on any client, or send it in the HTTP header `KV-Session`.
+        To continue a session elsewhere, pass its `header` text to `session()` on any client, or send it in the HTTP
+        header `KV-Session`.
         """
         return self._async.header
 
@@ -177,9 +178,9 @@ class Session(SyncKeys):
 class Client(SyncKeys):
     """A synchronous client for a cluster, a local file or etcd.
 
-    Create it with `connect()` or `open()`. Close it with `close()`, or use it in a `with` block. Entering it with
-    `async with` gives an `AsyncClient` instead. Any number of threads can share one client. It can be created and used
-    before the process forks, and each child then opens its own connections.
+    Create the client with `connect()` or `open()`. Close the client with `close()`, or use it in a `with` block.
+    Entering a `Client` with `async with` gives an `AsyncClient` instead. Any number of threads can share one client. A
+    client can be created and used before the process forks, and each child process then opens its own connections.
 
     Each call has one timeout, which covers all retries and failovers to other nodes. A failed call raises a
     `KvstoreError`, whose class tells whether the data may have changed.
@@ -214,7 +215,7 @@ class Client(SyncKeys):
 
     async def __aenter__(self) -> AsyncClient:
         if self._background.is_started or self._is_async:
-            raise RuntimeError("The client is already in use. Create a new client for `async with`.")
+            raise RuntimeError("Cannot use `async with` on a client that is already in use. Create a new client.")
         self._is_async = True
         return await self._async.__aenter__()
 

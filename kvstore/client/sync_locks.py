@@ -27,7 +27,8 @@ RunOnLoop = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 class LeaseHolder:
     """The base class of Lock and Election: a context manager that acquires, renews and releases a lease.
 
-    One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
+    One object represents one acquisition of the lock at a time. The object can acquire the lock again after a release,
+    or after the lock was lost.
     """
 
     def __init__(self, run: RunOnLoop, holder: AsyncLeaseHolder) -> None:
@@ -38,7 +39,7 @@ class LeaseHolder:
 
     @property
     def is_held(self) -> bool:
-        """True if this object holds the lock and its lease has certainly not expired. No request is sent."""
+        """True if this lock object holds the lock, and the lease has not expired according to the local clock."""
         return self._holder.is_held
 
     @property
@@ -46,33 +47,38 @@ class LeaseHolder:
         """The lock's name and fencing token as a `Fence`, which can be passed as `fence=` in any process.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
+            LockLost: This lock object does not hold the lock, or has lost it.
         """
         return self._holder.fenced
 
     @property
     def token(self) -> str:
-        """The secret token with which the holder renews and releases the lock. This is not the fencing token.
+        """The secret token with which the holder renews and releases the lock.
+
+        The secret lock token is different from the fencing token.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
+            LockLost: This lock object does not hold the lock, or has lost it.
         """
         return self._holder.token
 
     def check(self) -> None:
-        """Raise an error unless this object still holds the lock. No request is sent.
+        """Raise an error unless this lock object still holds the lock. `check()` sends no request to the store.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
+            LockLost: This lock object does not hold the lock, or has lost it.
         """
         self._holder.check()
 
     def renew(self) -> None:
-        """Restart the lease now. This is rarely needed, because the client renews the lease in the background.
+        """Renew the lock's lease now.
+
+        Calling `renew()` is rarely needed, because the client renews the lease in the background.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
-            KvstoreError: The renewal failed for another reason. The current lease remains valid until it expires.
+            LockLost: This lock object does not hold the lock, or has lost it.
+            KvstoreError: The renewal failed, for example because the store is unavailable. After a failed renewal, the
+                lock stays held until its current lease expires.
         """
         self._run(self._holder.renew)
 
@@ -86,7 +92,7 @@ class LeaseHolder:
         self._run_or_undo(self._holder.give_back, current if is_granted else None)
 
     def _run_or_undo(self, work: Callable[[], Coroutine[Any, Any, None]], acquisition: Acquisition | None) -> None:
-        """Run `work`. If this thread is interrupted, by Ctrl-C for example, release whatever the acquisition holds."""
+        """Run `work`. If this thread is interrupted, by Ctrl-C for example, stop waiting for the lock or release it."""
         try:
             self._run(work)
         except (KvstoreError, RuntimeError):
@@ -115,35 +121,38 @@ class Lock(LeaseHolder):
     """A distributed lock or semaphore, created by `Client.lock()`.
 
     A `with` block acquires the lock, renews its lease in the background, and releases it at the end. If the lock is
-    lost in the meantime, the block keeps running, and leaving it raises `LockLost`. Pass `fence=lock` to the reads and
-    writes that the lock protects, so that the store rejects them once a later holder has used the key.
+    lost inside a `with` block, the block keeps running, and leaving the block raises `LockLost`. Pass `fence=lock` to
+    the reads and writes that the lock protects, so that the store rejects them once a later holder has used the key.
     """
 
     def __init__(self, run: RunOnLoop, lock: AsyncLock) -> None:
         super().__init__(run, lock)
         self.owner = lock.owner
-        """The name under which others see this holder, for example in `lock_info()`."""
+        """The name under which other clients see this lock holder, for example in `lock_info()`."""
 
     @property
     def fence(self) -> int:
-        """The fencing token of the current grant. Each grant of a lock has a higher token than all earlier grants.
+        """The fencing token that this holder got when it acquired the lock.
+
+        Each acquisition of a lock gets a higher fencing token than all earlier acquisitions.
 
         Raises:
-            LockLost: This object does not hold the lock, or has lost it.
+            LockLost: This lock object does not hold the lock, or has lost it.
         """
         return self.fenced.fence
 
     def acquire(self) -> None:
         """Wait for the lock, acquire it, and renew its lease in the background until `release()`.
 
-        The wait lasts for at most the `wait` that was passed to `lock()`. If the lock is lost later, your code is not
-        interrupted, so use `is_held` or `check()` to find out.
+        `acquire()` waits for at most the `wait` seconds that were passed to `lock()`. Losing the lock after `acquire()`
+        does not interrupt your code, so use `is_held` or `check()` to detect the loss.
 
         Raises:
-            LockHeld: Others still held the lock when the wait ended.
-            RuntimeError: This object already holds the lock or is in use by another thread or task, or the client was
-                closed.
-            KvstoreError: The request is invalid or not permitted, or the store was unavailable when the wait ended.
+            LockHeld: Another client still held the lock when the waiting time ran out.
+            RuntimeError: This lock object already holds the lock or is in use by another thread or task, or the client
+                was closed.
+            KvstoreError: The request is invalid or not permitted, or the store was still unavailable when the waiting
+                time ran out.
         """
         self._acquire()
 
@@ -152,8 +161,9 @@ class Lock(LeaseHolder):
 
         Raises:
             LockLost: The lock had already been lost, so others may have held it in the meantime.
-            RuntimeError: This object has not acquired the lock.
-            KvstoreError: The release failed for another reason. The lock becomes free when its lease expires.
+            RuntimeError: This lock object has not acquired the lock.
+            KvstoreError: The release failed, for example because the store is unavailable. The lock becomes free when
+                its lease expires.
         """
         self._release()
 
@@ -161,14 +171,15 @@ class Lock(LeaseHolder):
 class Election(LeaseHolder):
     """One candidate's part in a leader election, created by `Client.election()`.
 
-    A `with` block waits until the candidate is the leader, and resigns at the end. An election uses the lock of the
-    same name, and its term is that lock's fencing token, so you can pass `fence=election` to reads and writes.
+    A `with` block waits until the candidate is the leader, and resigns at the end. An election is implemented as a lock
+    with the same name, whose holder is the leader. The leader's term number is a fencing token, so you can pass
+    `fence=election` to reads and writes.
     """
 
     def __init__(self, run: RunOnLoop, election: AsyncElection) -> None:
         super().__init__(run, election)
         self.candidate = election.candidate
-        """The name under which this object campaigns. Others see it as `Leader.leader` while this object leads."""
+        """The name of this candidate, which other clients see in `Leader.leader` while this candidate is the leader."""
         self._election = election
 
     @property
@@ -182,18 +193,21 @@ class Election(LeaseHolder):
 
     @property
     def is_leader(self) -> bool:
-        """True if this candidate is the leader and its lease has certainly not expired. No request is sent."""
+        """True if this candidate is the leader, and its lease has not expired according to the local clock."""
         return self.is_held
 
     def campaign(self) -> None:
         """Wait to become the leader, and remain the leader until `resign()`.
 
-        If the leadership is lost later, your code is not interrupted, so use `is_leader` or `check()` to find out.
+        Losing the leadership after `campaign()` does not interrupt your code, so use `is_leader` or `check()` to detect
+        the loss.
 
         Raises:
-            LockHeld: Another candidate was still the leader when the `wait` passed to `election()` ended.
-            RuntimeError: This object already leads or is in use by another thread or task, or the client was closed.
-            KvstoreError: The request is invalid or not permitted, or the store was unavailable when the wait ended.
+            LockHeld: Another candidate was still the leader when the waiting time (`wait`) ran out.
+            RuntimeError: This candidate is already the leader, another thread or task is using the election object, or
+                the client was closed.
+            KvstoreError: The request is invalid or not permitted, or the store was still unavailable when the waiting
+                time ran out.
         """
         self._acquire()
 
@@ -202,20 +216,21 @@ class Election(LeaseHolder):
 
         Raises:
             LockLost: The leadership had already been lost.
-            RuntimeError: This object has not won the election.
-            KvstoreError: The request failed for another reason. The leadership ends when its lease expires.
+            RuntimeError: This candidate has not won the election.
+            KvstoreError: The resignation failed, for example because the store is unavailable. After a failed
+                resignation, the leadership ends when the leader's lease expires.
         """
         self._release()
 
     def leader(self) -> Leader | None:
-        """Look up the current leader of the election. This works without campaigning.
+        """Look up the current leader of the election. A client can call `leader()` without being a candidate.
 
         Returns:
             The leader and its term, or None if there is no leader.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out. It is safe to retry.
+            ReadFailed: The read failed or timed out, and can safely be retried.
         """
         found: Leader | None = self._run(self._election.leader)
         return found

@@ -23,9 +23,12 @@ from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavaila
 from kvstore.values import Entry, ListPage
 
 DELETED_KEYS_MAX = 100_000
-"""How many deleted keys a watch remembers. A node's change log is shorter, so older puts can no longer arrive."""
+"""How many deleted keys a watch remembers, in order to drop late put events for those keys.
+
+A node's change log has fewer entries than this, so puts older than these deletions can no longer arrive.
+"""
 NO_ID = "0"
-"""The id of an event that came from a listing. A watch that resumes from this id is reset, and lists its prefix."""
+"""The id of a watch event that came from listing the keys. A watch that resumes from this id lists them again."""
 RETRY_S = 0.2
 """The pause before a watch retries a listing that failed during an outage."""
 log = logging.getLogger("kvstore.client")
@@ -48,7 +51,7 @@ class _PrefixView:
         self._was_reset = False
 
     async def batches(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
-        """Yield an empty batch once the watch has started, and then batches that have events or signal a reset."""
+        """Yield an empty batch once the watch has started, and then each batch with new or missed events."""
         store = await self._open_store()
         try:
             async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
@@ -108,10 +111,10 @@ class _PrefixView:
         return event
 
     async def _relist(self, store: Store, *, reports_all: bool) -> AsyncIterator[list[Event]]:
-        """List the prefix at the strong level, and yield an event for each difference from the known versions.
+        """List the watched keys with strong consistency, and yield an event for each change that the watch missed.
 
-        The listing wins even where its version is lower, which happens only if the store was restored to an earlier
-        state.
+        A listed version replaces the remembered one even if it is lower, which happens only if the store was restored
+        to an earlier state.
         """
         missing = self._unreported | self._present
         async for entries in self._pages(store, with_values=self._values, retry=True):
@@ -154,11 +157,11 @@ async def _read_page(store: Store, prefix: str, after: str | None, limit: int, *
 
 
 class AsyncWatch:
-    """A stream of changes to the keys with a prefix, created by `AsyncClient.watch()`. Read it with `async for`.
+    """A stream of changes to the keys with a prefix, created by `AsyncClient.watch()`.
 
-    The watch starts when it is awaited, entered with `async with`, or first read. It is safe to cancel a wait for an
-    event. A background task reads one batch of events ahead, so an outage is noticed even while nobody waits for an
-    event.
+    Read the watch's events with `async for`. An asynchronous watch starts when it is awaited, entered with `async
+    with`, or first read. It is safe to cancel a wait for the watch's next event. An asynchronous watch reads ahead in a
+    background task, so it notices an outage even while your code is not waiting for an event.
     """
 
     def __init__(
@@ -180,14 +183,17 @@ class AsyncWatch:
         self.ready: deque[Event] = deque()
         """The events that have arrived and have not been returned yet."""
         self.resets = 0
-        """How many times the watch may have missed changes, and has listed its prefix again to catch up."""
+        """How many times the watch may have missed changes, and has listed the watched keys again to catch up."""
         self._has_begun = False
         self.is_closed = False
         """True once the watch has been closed or has failed."""
 
     @property
     def is_connected(self) -> bool:
-        """True if the watch is receiving changes. It is False during an outage, and after the watch has ended."""
+        """True if the watch is receiving changes.
+
+        `is_connected` is False during an outage, and after the watch has ended.
+        """
         next_batch = self._next_batch
         has_failed = next_batch is not None and next_batch.done() and _has_failed(next_batch)
         return self._has_begun and not self.is_closed and not has_failed and self._outage.duration_s is None
@@ -214,14 +220,16 @@ class AsyncWatch:
         """Wait for the next event, and return it.
 
         Args:
-            timeout: The longest wait in seconds. 0 returns at once. By default there is no limit.
+            timeout: How many seconds to wait for an event. With `timeout=0`, the call does not wait. Without a timeout,
+                the call waits until an event arrives or the watch ends.
 
         Returns:
             The event, or None if the timeout expired or the watch is closed.
 
         Raises:
-            Unavailable: An outage lasted longer than `max_outage`. The watch is then closed.
-            KvstoreError: The watch failed for another reason, such as a revoked access token. The watch is then closed.
+            Unavailable: The watch was disconnected for longer than `max_outage`, and is now closed.
+            KvstoreError: The watch failed permanently, for example because its access token was revoked, and is now
+                closed.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -254,7 +262,7 @@ class AsyncWatch:
                 next_batch.get_loop().call_soon_threadsafe(next_batch.cancel)
 
     async def close(self) -> None:
-        """Stop the watch. A loop that is iterating over its events ends. Closing a watch twice has no effect."""
+        """Stop the watch. Any loop over the watch's events ends. Closing a watch twice has no effect."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -288,10 +296,10 @@ def _has_failed(task: asyncio.Future[EventBatch]) -> bool:
 
 
 class Watch:
-    """A stream of changes to the keys with a prefix, created by `Client.watch()`. Read it with a `for` loop.
+    """A stream of changes to the keys with a prefix, created by `Client.watch()`.
 
-    The watch has already started when `Client.watch()` returns. Close it with `close()` from any thread, or use it in a
-    `with` block.
+    Read the watch's events with a `for` loop. The watch has already started when `Client.watch()` returns. Close the
+    watch with `close()` from any thread, or use it in a `with` block.
     """
 
     def __init__(self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any], watch: AsyncWatch) -> None:
@@ -301,12 +309,15 @@ class Watch:
 
     @property
     def resets(self) -> int:
-        """How many times the watch may have missed changes, and has listed its prefix again to catch up."""
+        """How many times the watch may have missed changes, and has listed the watched keys again to catch up."""
         return self._watch.resets
 
     @property
     def is_connected(self) -> bool:
-        """True if the watch is receiving changes. It is False during an outage, and after the watch has ended."""
+        """True if the watch is receiving changes.
+
+        `is_connected` is False during an outage, and after the watch has ended.
+        """
         return self._watch.is_connected
 
     @property
@@ -318,14 +329,16 @@ class Watch:
         """Wait for the next event, and return it.
 
         Args:
-            timeout: The longest wait in seconds. 0 returns at once. By default there is no limit.
+            timeout: How many seconds to wait for an event. With `timeout=0`, the call does not wait. Without a timeout,
+                the call waits until an event arrives or the watch ends.
 
         Returns:
             The event, or None if the timeout expired or the watch is closed.
 
         Raises:
-            Unavailable: An outage lasted longer than `max_outage`. The watch is then closed.
-            KvstoreError: The watch failed for another reason, such as a revoked access token. The watch is then closed.
+            Unavailable: The watch was disconnected for longer than `max_outage`, and is now closed.
+            KvstoreError: The watch failed permanently, for example because its access token was revoked, and is now
+                closed.
         """
         with suppress(IndexError):
             return self._watch.ready.popleft()
@@ -334,7 +347,7 @@ class Watch:
         return None
 
     def close(self) -> None:
-        """Stop the watch. A loop that is iterating over its events ends. Closing a watch twice has no effect."""
+        """Stop the watch. Any loop over the watch's events ends. Closing a watch twice has no effect."""
         with suppress(RuntimeError, OutcomeUnknown):  # Closing the client has already closed the watch.
             self._run(self._watch.close)
 

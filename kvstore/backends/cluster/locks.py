@@ -4,8 +4,9 @@ A node keeps one request open for at most ten minutes, and ends the request when
 therefore a series of requests. Each request reports how long the caller has waited (`KV-Waited`), which restores the
 caller's position in the queue. Older nodes ignore that header and put the request at the end of the queue.
 
-Each request carries a new lock token. If the caller never sees the response, because the connection broke or the call
-was cancelled, the token may hold the lock without anyone using it. Such orphaned tokens are released in the background.
+Each request carries a new lock token, the secret that identifies the holder. If the caller never sees the response,
+because the connection broke or the call was cancelled, the token may hold the lock without anyone using it. Such
+orphaned tokens are released in the background.
 """
 
 from __future__ import annotations
@@ -36,23 +37,26 @@ log = logging.getLogger("kvstore.client")
 
 
 class HttpLocks:
-    """Sends the lock requests of one client and releases its orphaned lock tokens, on one event loop."""
+    """Sends the lock requests of one client, and releases locks that were granted to failed or cancelled requests."""
 
     def __init__(self, nodes: Nodes, *, idempotent: bool) -> None:
         self._nodes = nodes
         self._idempotent = idempotent
         self._orphans: dict[tuple[str, str], float] = {}
-        """Maps a lock name and an orphaned token to the time at which the token's lease would expire anyway."""
-        self._maybe_in_flight: set[str] = set()
-        """The orphaned tokens whose acquire request may still be in flight.
+        """The lock tokens of failed or cancelled acquire requests, which may hold a lock that nobody uses.
 
-        These tokens are released twice. An acquire request that shares its connection with other calls cannot be
-        cancelled, so the first release may overtake it.
+        Maps the lock name and the token to the time at which the lease would expire anyway.
+        """
+        self._maybe_in_flight: set[str] = set()
+        """The lock tokens of cancelled acquire requests that may still be on their way to a node.
+
+        An acquire request that was combined with other calls into one HTTP request cannot be aborted, so a release may
+        overtake it. These tokens are therefore released twice.
         """
         self._releasing: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
-        """Wait briefly for orphaned lock tokens to be released, and then stop releasing them."""
+        """Wait briefly for the background releases of locks that cancelled requests may hold, and then give up."""
         task = self._releasing
         if task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop():
             try:
@@ -112,9 +116,7 @@ class HttpLocks:
             responses.decode_response(granted, lambda granted: convert(granted.json()["fence"], int), is_read=False)
 
     async def _send_acquire(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> LockLease:
-        """Send one acquire request with its retries, and release every lease that they obtained except the returned
-        one.
-        """
+        """Send a request to acquire a lock, with retries. If several attempts got the lock, release all but one."""
         request = replace(request, lock_tokens={})
         tokens = request.lock_tokens
         known = {"name": name, "ttl": ttl_s}
@@ -155,7 +157,7 @@ class HttpLocks:
                     await asyncio.sleep(RETRY_S)
 
     async def _try_release(self, name: str, token: str, timeout_s: float) -> bool:
-        """Release a token that may or may not hold the lock. Return False if the release should be retried later."""
+        """Release a lock that may have been granted to this lock token. Return False if the release needs a retry."""
         try:
             await self.release(name, token, timeout_s)
         except KvstoreError as error:

@@ -19,7 +19,7 @@ class Request(Struct, frozen=True):
     query: Mapping[str, str] = {}
     headers: Mapping[str, str] = {}
     body: bytes | Callable[[float], bytes] = b""
-    """The body, or a function that builds the body for each attempt from the seconds that remain to wait for a lock."""
+    """The request body, or a function that builds the body of each attempt from the remaining lock wait in seconds."""
     may_repeat: bool = False
     """Whether applying the write twice is harmless, so that it may be retried after a lost response."""
     wait_s: float = 0.0
@@ -31,25 +31,30 @@ class Request(Struct, frozen=True):
     is_timed: bool = True
     """Whether to send the `timeout` query parameter. A few routes do not accept that parameter."""
     done_if: type[KvstoreError] | None = None
-    """An error class that, after a lost response, proves that the earlier attempt was applied.
+    """The error class which shows, on a retry after a lost response, that the first attempt was applied.
 
-    The caller gets AlreadyApplied instead of that error.
+    For example, LockLost on a retried release means that the first release succeeded. The caller gets AlreadyApplied
+    instead of such an error.
     """
     unknown_if: type[KvstoreError] | None = None
-    """An error class that, after a lost response, may have been caused by the earlier attempt itself.
+    """The error class that a retry may get only because an earlier attempt, whose response was lost, was applied.
 
-    The caller gets OutcomeUnknown instead of that error.
+    Such an error does not prove that the write failed, so the caller gets OutcomeUnknown instead.
     """
     idempotency_key: str | None = None
     is_key_optional: bool = False
     """Whether the client generated the idempotency key. A generated key is left out for a node that cannot accept it.
     """
     may_have_id: bool = False
-    """Whether a request id may replace the generated idempotency key, which is cheaper (see pool/request_ids.py)."""
-    release_token: Callable[[str, float], Awaitable[bool]] | None = None
-    """A function that releases the lock token of an attempt whose response was lost.
+    """Whether the write may use a request id (a client id and a sequence number) as its idempotency key.
 
-    It takes the token and a timeout in seconds, and returns False if the release should be retried later.
+    A request id is cheaper for the cluster than a random idempotency key (see pool/request_ids.py).
+    """
+    release_token: Callable[[str, float], Awaitable[bool]] | None = None
+    """A function that releases the lock in case an acquire attempt got it but the response was lost.
+
+    The function takes the attempt's lock token and a timeout in seconds. It returns False if the release should be
+    retried later.
     """
     lock_tokens: dict[str, NodeResponse | None] | None = None
     """If set, each attempt uses a new lock token, and the tokens that may hold the lock are recorded in this
@@ -62,8 +67,9 @@ class Request(Struct, frozen=True):
     queue.
     """
     lowest_key: bytes | None = None
-    """The lowest key of a transaction. The transaction goes to this key's primary, which also stores the transaction
-    record.
+    """The first key of a transaction in sort order, which decides the node that the transaction is sent to.
+
+    That node is the key's primary, which also stores the transaction's commit status.
     """
 
     @property

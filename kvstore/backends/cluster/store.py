@@ -79,8 +79,9 @@ class HttpStore:
         self._may_repeat = may_repeat
         self._idempotent = idempotent and not may_repeat
         self._queue_tickets: WeakKeyDictionary[object, tuple[str, int]] = WeakKeyDictionary()
-        """For each caller, the key of its last failed compare-and-set and the queue ticket that the node issued for the
-        retry.
+        """For each caller, the key of its last failed compare-and-set, and the node's ticket for the retry.
+
+        The ticket keeps the caller's place among the clients that compete to update that key.
         """
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -146,8 +147,10 @@ class HttpStore:
     async def _send_write(
         self, operation: values.TxnStep, options: CallOptions, decoder: ResponseDecoder[Result]
     ) -> Result:
-        """Send a write of one key. A compare-and-set carries the queue ticket from the caller's previous conflict on
-        that key.
+        """Send a write of one key.
+
+        If the caller's previous compare-and-set on this key failed, send the ticket from that response. The ticket
+        keeps the caller's place among the clients that compete to update the key.
         """
         request = with_idempotency_key(
             request_of(operation, options, may_repeat=self._may_repeat), options, generate=self._idempotent
@@ -233,8 +236,9 @@ class HttpStore:
     ) -> Result:
         """Send a batch or a prefix delete.
 
-        If the node cannot guarantee idempotency for the caller's idempotency key, send the request once more with the
-        key but without automatic retries after a lost response. The node may still honour the key.
+        A node may reject the caller's idempotency key because it cannot guarantee to deduplicate the request. In that
+        case, send the request again with the key as a best effort, and do not retry automatically if the response is
+        lost.
         """
         send = partial(self._send, timeout_s=options.timeout_s, decoder=decoder, is_read=request.may_repeat)
         try:
@@ -309,9 +313,7 @@ class HttpStore:
     async def _send_in_session(
         self, keys: Sequence[str], request: Request, options: CallOptions, decoder: ResponseDecoder[Result]
     ) -> Result:
-        """Send a request about these keys. If the options have a session, apply it and record the versions that are
-        seen.
-        """
+        """Send a request for these keys. In a read-your-writes session, send the known versions and record new ones."""
         if (session := options.session) is None:
             return await self._send(request, options.timeout_s, decoder)
 

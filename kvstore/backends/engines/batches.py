@@ -24,11 +24,14 @@ from kvstore.errors import KvstoreError, OutcomeUnknown, TooLarge, Unavailable
 Chunk = tuple[int, ...]
 """The indexes of the batch operations that go into one commit."""
 OVERHEAD_WRITES = 2
-"""The writes that a commit may need besides those of its operations: the idempotency record and the deletion marker."""
+"""The number of extra keys that each commit of a batch may write to an engine such as etcd.
+
+One is the idempotency record. The other is the marker that lets a watch tell a delete from an expiry.
+"""
 
 
 class EngineBatch:
-    """One batch on an engine: its valid operations, and the results and errors collected so far."""
+    """Runs one batch of operations on an engine such as etcd, and collects the result or error of each operation."""
 
     def __init__(
         self,

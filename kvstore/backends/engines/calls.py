@@ -62,8 +62,7 @@ class EngineCall:
     """Whether the call keeps retrying while all members refuse connections."""
     is_read: bool = False
     layout_version: LayoutVersion | None = None
-    """The check of the key layout's version, which runs before a request when it is due. All calls of a store share it.
-    """
+    """Checks periodically that this release supports the format of the stored data. All calls of a store share it."""
 
     def __post_init__(self) -> None:
         self.is_outcome_unknown = False
@@ -114,9 +113,10 @@ class EngineCall:
     ) -> int | None:
         """Attempt a commit once. Return its revision, or None if the caller should read the keys again and retry.
 
-        Raise KvstoreError if there is no time left for a retry. Set `is_retry_safe` only if a later read can show
-        whether the commit was applied, and if at most one of several attempts can succeed. Otherwise a lost response
-        raises OutcomeUnknown.
+        Raise KvstoreError if there is no time left for a retry.
+
+        Set `is_retry_safe` only if two things hold: a later read can show whether the commit was applied, and at most
+        one of several attempts can succeed. Without `is_retry_safe`, a lost response raises OutcomeUnknown.
         """
         await self.retry(self.engine.ready)
         sending_s = sum(len(write.value or b"") for write in writes) / SLOW_BYTES_PER_S
@@ -139,7 +139,7 @@ class EngineCall:
 
     @contextmanager
     def writing(self, idempotency_key: str | None = None) -> Iterator[None]:
-        """Enclose the commits of a call, and turn any error into OutcomeUnknown once a commit may have been applied."""
+        """Wrap a call's commits, and turn any error into OutcomeUnknown once a commit may have been applied."""
         try:
             yield
         except KvstoreError as error:
@@ -153,7 +153,7 @@ class EngineCall:
             raise OutcomeUnknown(detail, idempotency_key=idempotency_key) from error
 
     def receipt(self, level: Level) -> Receipt:
-        """Return the receipt for a result that was obtained at the given consistency level."""
+        """Build the Receipt for a result, which reports the consistency level and how many replicas had to respond."""
         n = self.engine.replicas
         needed = n // 2 + 1 if level is Level.STRONG else 1
         return Receipt(str(level), n, needed, needed)
@@ -173,7 +173,7 @@ class EngineCall:
                 return await work
         except TimeoutError:
             self._attempt_timeout_s = attempt_timeout_s * 1.5
-            raise OutcomeUnknown("no response") from None
+            raise OutcomeUnknown("the server did not respond in time") from None
 
     async def _back_off(self, error: KvstoreError) -> None:
         """Pause before the next attempt. Raise the call's final error if `error` is permanent or no time is left."""

@@ -63,9 +63,9 @@ class Change(NamedTuple):
     revision: int
     """The revision at which the key changed."""
     before: Cell | None = None
-    """The cell that the change overwrote or deleted, or None if the key did not exist.
+    """The key's previous value and revision, or None if the key did not exist before the change.
 
-    If an engine never fills in this field, its watches report a reset whenever they reconnect or resume.
+    If an engine never fills in this field, a watch has to list its keys again whenever it reconnects or resumes.
     """
 
 

@@ -44,12 +44,12 @@ PROBE_TIMEOUT_S = 5.0
 WATCH_IDLE_S = 1.0
 """The time that a watch stream may be silent before its member is probed. It is also the timeout of that probe."""
 WALK_KEYS_MAX = 4_000
-"""A scan narrows its key range if the range has more keys than this.
+"""If an etcd range request matches more keys than this, the scan requests a smaller key range next.
 
-Counting this many keys costs etcd about as much as one more request.
+etcd counts every key in the range, whatever the limit. Counting this many costs about as much as one more request.
 """
 SCANS_MAX = 1_024
-"""The number of scan positions for which the narrowed key range is remembered."""
+"""The number of unfinished listings for which the client remembers how small a key range to request from etcd."""
 
 
 _ADVICE = {
@@ -95,9 +95,10 @@ class Etcd:
                 self.replicas = await self._count_voters()
 
     async def _count_voters(self) -> int:
-        """Return the number of voting members.
+        """Return the number of voting members of the etcd cluster.
 
-        Only receipts use this number, so the number of members in the address is an acceptable substitute.
+        The number is only reported to the caller as the replica count, so the number of hosts in the address is an
+        acceptable fallback.
         """
         try:
             listed = await self._call("cluster/member/list", {}, needs_leader=False)
@@ -146,9 +147,8 @@ class Etcd:
         """Read a range of keys, and narrow the range that is sent to etcd when it contains many keys.
 
         etcd walks the whole range to count its keys, whatever the limit, which would make a long listing take quadratic
-        time. A scan that continues an earlier scan therefore requests only the keys that share their first `depth`
-        bytes with `first`. The depth increases while too many keys match, and decreases in growing strides when the
-        matching keys run out.
+        time. Later pages of a listing therefore request only the keys that share a prefix with the start key, `first`.
+        That prefix gets longer while too many keys match, and shorter when the matching keys run out.
         """
         # The entry is not removed, because a retry or a concurrent listing may need it too.
         depth, stride = self._scan_depths.get(first, (0, 1))
@@ -302,7 +302,7 @@ class Etcd:
 
     @asynccontextmanager
     async def _handling_errors(self, member: str) -> AsyncIterator[None]:
-        """Convert a request's failure to a client error, and fail over or discard the token before the retry."""
+        """Convert a failed etcd request to a client error, and prepare the retry by failing over or logging out."""
         token = self._token
         try:
             yield
@@ -385,7 +385,7 @@ class Etcd:
         return user, password or os.environ.get("ETCDCTL_PASSWORD", "")
 
     async def _log_in(self) -> str:
-        """Log in and return the token, which is empty if no user is configured or authentication is disabled."""
+        """Log in to etcd and return the auth token, which is empty without a user or if authentication is disabled."""
         user, password = self._user_and_password()
         with suppress(errors.Unsupported):
             if user:

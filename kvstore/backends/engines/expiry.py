@@ -37,7 +37,7 @@ POLL_S = 0.5
 SCAN_S = 0.1
 """The time that each check for expired values may spend on scanning metadata. The scan continues at the next check."""
 _MetadataCells = dict[tuple[bytes, int], Cell]
-"""Metadata cells, keyed by the key and the revision of the value that they describe."""
+"""The stored metadata (content type and expiry time) of values, indexed by each value's key and revision."""
 
 
 def is_expired(cell: Cell, metadata_cells: Mapping[bytes, Cell], now_ms: int) -> bool:
@@ -63,7 +63,7 @@ class ExpiryTracker:
     """Finds the values under a watched prefix that have expired but are still stored. The tracker never writes."""
 
     def __init__(self, call: EngineCall, prefix: bytes, start_revision: int) -> None:
-        """`start_revision` is the engine's revision when the watch started. Changes up to it are replayed history."""
+        """Track expiry times for one watch. `start_revision` is the engine's revision when the watch started."""
         self._call = call
         self._start_revision = start_revision
         self._first, self._end = layout.key_range(METADATA + prefix)
@@ -76,7 +76,7 @@ class ExpiryTracker:
         """The revision of each stored value whose expiry has been reported."""
 
     async def observe(self, changes: Sequence[Change]) -> Callable[[Event], Event | None]:
-        """Track the expiry times of changed keys, and return a function that corrects or drops the changes' events.
+        """Track the expiry times of changed keys, and return a function that adjusts watch events for expired values.
 
         The put of a value that has already expired becomes an `expire` event, or is dropped if a later change follows.
         If an expiry was reported before the engine deleted the key, the deletion's event is dropped. The returned
@@ -150,7 +150,7 @@ class ExpiryTracker:
             self._scan_from = found.next
 
     def _track(self, metadata_cell: Cell) -> int:
-        """Remember the expiry time in a metadata cell and return that time, which is 0 if the value does not expire."""
+        """Remember the expiry time from a value's stored metadata, and return it. 0 means no expiry."""
         key = metadata_cell.key.removeprefix(METADATA)
         end_ms = layout.decode(metadata_cell, ValueMetadata).expires_at_ms
         if 0 < end_ms < self._rescan_at_ms and self._reported.get(key) != metadata_cell.revision:
@@ -164,9 +164,10 @@ class ExpiryTracker:
         return end_ms
 
     async def _read_replaced_metadata(self, puts: Sequence[Change], stored: _MetadataCells) -> _MetadataCells:
-        """Read the historical metadata of replayed puts whose values have since been replaced or deleted.
+        """Read the old expiry times of values that a resumed watch replays, but that were since overwritten or deleted.
 
-        Live changes do not justify one read each, because the event that replaced the value follows immediately.
+        This costs one read per revision, so it is skipped for changes made after the watch started. For those, the
+        event that replaced the value follows immediately anyway.
         """
         replaced: defaultdict[int, list[bytes]] = defaultdict(list)
         for put in puts:

@@ -26,26 +26,26 @@ class _StoredRecord(msgspec.Struct, omit_defaults=True):
 
     attempt: int
     legacy_fingerprint: _Hex = msgspec.field(default="", name="asked")
-    """The legacy fingerprint, in hexadecimal."""
+    """The hash of the request as older releases compute it, in hexadecimal. It detects a reused idempotency key."""
     results: list[Any] = []
     fingerprint: _Hex = ""
-    """The versioned fingerprint, in hexadecimal. Older releases neither write nor read it."""
+    """The hash of the request in the current format, in hexadecimal. Older releases neither write nor read it."""
 
 
 _BATCH_CHUNK = Fingerprints(fingerprint("batch-part"), legacy.engine_batch_part())
-"""The fingerprints in the record of each commit of a batch.
+"""The placeholder request hash in the idempotency records of the individual commits of a batch.
 
-A constant is enough, because the record of the whole batch is checked before any of its commits.
+A constant is enough, because the hash of the whole batch is checked before any of its commits.
 """
 
 
 class IdempotencyRecord:
-    """The idempotency record of one write, which the write either commits or finds already stored."""
+    """The stored result of one write, kept under its idempotency key so that a retry is not applied twice."""
 
     def __init__(
         self, idempotency_key: str | None = None, request: Fingerprints = _BATCH_CHUNK, *, is_generated: bool = False
     ) -> None:
-        """Prepare the record for a write without storing it.
+        """Prepare the idempotency record for a write, without storing it yet.
 
         Without an `idempotency_key`, no later call can request the results, so they are kept only in memory.
         `is_generated` is True if the client has just generated the key, so that no earlier record can exist.
@@ -57,7 +57,7 @@ class IdempotencyRecord:
         self._attempt_results: list[list[Any]] = []
 
     def write(self, results: list[Any], lease: int) -> Write:
-        """Return the engine write that stores this record for an attempt with the given results."""
+        """Return the put that stores this idempotency record, with the given results, in the engine."""
         stored = _StoredRecord(len(self._attempt_results))
         if self.idempotency_key:
             stored.legacy_fingerprint = self._request.legacy.hex()
@@ -67,7 +67,7 @@ class IdempotencyRecord:
         return Write(self.key, msgspec.json.encode(stored), lease)
 
     def results(self, found: Cell) -> list[Any]:
-        """Return the results of the attempt that stored the record. Raise BadRequest if the key was reused."""
+        """Return the results in a stored idempotency record. Raise BadRequest if it belongs to a different request."""
         stored = layout.decode(found, _StoredRecord)
         if not self.idempotency_key:
             return self._attempt_results[stored.attempt]

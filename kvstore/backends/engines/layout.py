@@ -33,9 +33,9 @@ METADATA = RESERVED + b"note/"
 FENCES = RESERVED + b"fences/"
 """The prefix under which the highest fencing tokens that a key has seen are stored, followed by that key."""
 LOCK = RESERVED + b"lock/"
-"""The prefix of the state of each lock, and of the claims of its holders and waiters."""
+"""The key prefix for locks. Each lock has one key for its state, and one key per holder or waiter."""
 VOTE = RESERVED + b"vote/"
-"""The prefix of the decision of each vote."""
+"""The key prefix under which the winner of each vote is stored."""
 IDEMPOTENCY = RESERVED + b"once/"
 """The prefix of idempotency records, followed by the digest of the idempotency key."""
 DELETED = RESERVED + b"deleted"
@@ -57,7 +57,10 @@ NO_METADATA = ValueMetadata()
 
 
 def value_metadata(cell: Cell, other_cells: Mapping[bytes, Cell]) -> ValueMetadata:
-    """Return the metadata of a value, or the defaults. `other_cells` must have been read together with the value."""
+    """Return a value's content type and expiry time, or the defaults if none are stored.
+
+    `other_cells` contains the metadata keys, which must have been read at the same revision as the value.
+    """
     metadata = other_cells.get(METADATA + cell.key)
     return (
         decode(metadata, ValueMetadata) if metadata is not None and metadata.revision == cell.revision else NO_METADATA
@@ -75,12 +78,12 @@ def lock_prefix(prefix: str) -> bytes:
 
 
 def lock_key(name: str, token_digest: bytes = b"") -> bytes:
-    """Return the key of a lock's state or, given a token digest, the key of that holder's or waiter's claim."""
+    """Return the engine key of a lock's state or, given the hash of a lock token, the key of that holder or waiter."""
     return lock_prefix(name) + b"#" + token_digest.hex().encode()
 
 
 def lock_name(cell: Cell) -> str:
-    """Return the name of the lock that a state cell or a claim cell belongs to."""
+    """Return the name of the lock that a stored key belongs to, whether it is the state's, a holder's or a waiter's."""
     return unquote(cell.key.removeprefix(LOCK).partition(b"#")[0])
 
 
@@ -108,7 +111,7 @@ def is_visible(key: bytes) -> bool:
 
 
 def decode(cell: Cell, kind: type[T]) -> T:
-    """Decode the JSON in a cell under the reserved prefix. Raise NotApplied if the JSON is invalid."""
+    """Decode the JSON value of one of kvstore's internal keys. Raise NotApplied if the JSON is invalid."""
     try:
         return msgspec.json.decode(cell.value, type=kind)
     except msgspec.DecodeError as error:

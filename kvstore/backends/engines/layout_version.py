@@ -52,9 +52,10 @@ class LayoutVersion:
         self._valid_until_s = time.monotonic() + RECHECK_S
 
     async def record(self, engine: Engine, timeout_s: float) -> None:
-        """Create the version key if it is missing. It is called after a successful write, so readers never write.
+        """Store the version of the key layout in the engine, if it is not stored yet.
 
-        A failure is ignored, because a missing key means the same version, and the next check leads to another attempt.
+        This method is called only after a successful write, so read-only clients never write. A failure is ignored,
+        because a missing version means version 1, and the client tries again after its next check.
         """
         if not self._is_missing:
             return

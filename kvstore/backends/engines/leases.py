@@ -21,7 +21,7 @@ RECORD_LEASE_REUSE_S = 10.0
 With a longer time, the engine would have to delete too many keys at once when the lease ends.
 """
 POOL_S = 60
-"""The lifetime of a pool of shared leases, and the shortest TTL that uses the pool.
+"""The shortest TTL for which values may share a lease, and also how long a set of shared leases is reused.
 
 A shared lease may end slightly late, which matters little for a TTL this long.
 """
@@ -111,6 +111,9 @@ class _LeasePool:
         return {key: self._leases[bucket] for key, bucket in buckets.items()}
 
     def _assign_bucket(self, end_s: int) -> tuple[int, int]:
-        """Count one more key that expires in the second `end_s`, and return that second with the index of its lease."""
+        """Assign a key that expires in the second `end_s` to a shared lease.
+
+        Return that second, and the index of the lease among those that end in that second.
+        """
         self._key_counts[end_s] += 1
         return end_s, self._key_counts[end_s] // LEASE_KEYS_MAX

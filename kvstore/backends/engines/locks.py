@@ -27,15 +27,15 @@ from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
 from kvstore.values import Holder, LockInfo
 
 WAITER_LEASE_S = 4.0
-"""The lease duration of a waiter's claim, which is also how long a dead waiter can block the queue."""
+"""The lease duration of a waiter's key in a lock's queue, which is how long a dead waiter can block the queue."""
 WAITER_RENEW_S = 1.0
-"""The interval at which a waiter renews its claim and reads the lock again."""
+"""The interval at which a client that waits for a lock renews the lease of its queue key and rereads the lock."""
 LEASES_MAX = 32
-"""The number of its most recent leases that a waiter revokes when it gives up. Older leases have no keys and expire."""
+"""The maximum number of leases that a cancelled lock request revokes. Its older leases have no keys, and expire."""
 HOLDS = b'"holds"'
-"""The value of a holder's claim."""
+"""The value of a client's key under a lock while the client holds the lock."""
 WAITS = b'"waits"'
-"""The value of a waiter's claim."""
+"""The value of a client's key under a lock while the client waits in the queue."""
 
 
 class LockSnapshot:
@@ -121,7 +121,11 @@ class EngineLockWaiter:
         return outcome
 
     async def cancel(self) -> None:
-        """Revoke this request's leases, which deletes its claim and makes any of its commits still in flight fail."""
+        """Withdraw a lock request by revoking its leases.
+
+        This deletes the request's key from the lock's holders or queue, and makes its commits that are still in flight
+        fail.
+        """
         self._call.reset_deadline()
         with suppress(KvstoreError):  # A lease that cannot be revoked expires by itself.
             await map_concurrently(lambda lease: self._call.retry(self._engine.revoke, lease), self._leases)
@@ -151,7 +155,10 @@ class EngineLockWaiter:
         return None
 
     async def _commit(self, lock: LockSnapshot, ttl_s: float, state: LockState | None) -> bool:
-        """Write this request's claim under a new lease. With a `state`, also write that state and so take the lock."""
+        """Write the key that queues this request for the lock, under a new lease.
+
+        If `state` is given, take the lock instead, by also writing that new lock state.
+        """
         lease = await self._call.retry(self._engine.lease, ttl_s)
         self._leases.append(lease.id)
         claim = lock.claims.get(self._claim_key)
@@ -172,7 +179,10 @@ class EngineLockWaiter:
         )
 
     async def _wait_for_change(self, claim_keys: list[bytes]) -> None:
-        """Wait until one of the claims changes, but at most WAITER_RENEW_S, in case the watch has failed."""
+        """Wait until the key of one of the given lock holders or waiters changes.
+
+        Return after WAITER_RENEW_S at the latest, in case the watch has failed.
+        """
         if self._watch_task is None or self._watch_task.done():
             self._watch_task = asyncio.get_running_loop().create_task(self._watch())
         with suppress(TimeoutError):

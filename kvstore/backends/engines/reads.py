@@ -20,7 +20,7 @@ from kvstore.storage.record import Record
 from kvstore.values import Entry, ListPage
 
 FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
-"""The number of keys in the first scan for a page. This many values fit into a page even at the maximum value size."""
+"""The number of keys that the first range read of a listing page requests. They fit even if all values are huge."""
 SCAN_KEYS_MAX = 256
 """The maximum number of keys in any scan with values.
 
@@ -34,7 +34,7 @@ log = logging.getLogger("kvstore.client")
 async def build_records(
     call: EngineCall, cells: Sequence[Cell], other_cells: Mapping[bytes, Cell]
 ) -> dict[bytes, Record]:
-    """Combine value cells with their metadata in `other_cells`, and return the records by key.
+    """Combine the values read from an engine with their content types and expiry times, and return them by key.
 
     A value that another program attached to a lease has no metadata, so its expiry time is requested from the lease.
     """

@@ -19,7 +19,10 @@ from kvstore.backends.engines.engine import Change, Compacted, Found
 
 
 class PrefixFingerprint(NamedTuple):
-    """A summary of all keys under a watched prefix at one revision. Each hash is the XOR of one hash per key."""
+    """A checksum of all keys under a watched prefix at one revision, used to detect a restore from a snapshot.
+
+    The checksum is the XOR of one hash per key, so each change updates it in constant time.
+    """
 
     revision: int
     keys_hash: int = 0
@@ -31,7 +34,10 @@ class PrefixFingerprint(NamedTuple):
         return f"{self.keys_hash ^ self.values_hash:016x}"
 
     def after(self, revision: int, changes: Iterable[Change]) -> PrefixFingerprint:
-        """Return the fingerprint after all changes of one revision. A revision that is already included is ignored."""
+        """Return the checksum of the watched keys after one revision's changes.
+
+        A revision that the checksum already includes is ignored.
+        """
         if revision <= self.revision:
             return self
         keys_hash = self.keys_hash
@@ -46,7 +52,7 @@ class PrefixFingerprint(NamedTuple):
 
 
 async def read_fingerprint(call: EngineCall, prefix: bytes, revision: int) -> PrefixFingerprint:
-    """Compute the fingerprint of a prefix by reading its keys at a revision. Raise Compacted if the revision is gone.
+    """Compute the checksum of the keys with a prefix at a given revision. Raise Compacted if the revision is gone.
 
     Each scan gets the call's full timeout.
     """

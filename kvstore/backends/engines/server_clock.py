@@ -15,10 +15,10 @@ wall_ms = SystemClock().wall_ms
 
 
 def corrected_offset_ms(offset_ms: int, date: str, sent_ms: int) -> int:
-    """Return the offset closest to `offset_ms` that agrees with the Date header of a response that just arrived.
+    """Correct the estimated offset of the server's clock as little as needed to agree with a response's Date header.
 
-    The header has whole seconds, and was written at some time after `sent_ms` on the local clock. So the offset stays
-    0 while the clocks agree, and is otherwise accurate to one second plus the duration of the request.
+    The header has whole seconds, and was written at some time after `sent_ms` on the local clock. So the offset stays 0
+    while the clocks agree, and is otherwise accurate to one second plus the duration of the request.
     """
     date_ms = _parse_ms(date)
     if date_ms is None:

@@ -43,9 +43,10 @@ from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_dige
 from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, TooLarge, Unsupported
 
 REVISION_MAX = 1 << 48
-"""An upper bound for the revisions of an engine, none of which makes this many commits.
+"""A number higher than any revision that an engine such as etcd will ever reach.
 
-Versions from a cluster or a file contain a timestamp and are far higher, so this bound tells the two kinds apart.
+Versions from a cluster or a file contain a timestamp and are far higher, so this bound tells them from engine
+revisions.
 """
 
 
@@ -132,8 +133,11 @@ class EngineStore(LocalStore):
         deletes = [local_ops.validate_operation(values.Delete(key), level) for key in keys]
         results = await EngineBatch(call, self._leases, deletes, level, None, self._idempotent).run()
         if (deleted := sum(isinstance(result, values.Written) for result in results)) < len(keys):
-            detail = f"Prefix delete incomplete: {deleted:,} keys were deleted, and others may remain."
-            raise OutcomeUnknown(f"{detail} Delete the prefix again.", deleted=deleted)
+            raise OutcomeUnknown(
+                f"Prefix delete incomplete: {deleted:,} keys were deleted, and others may remain. "
+                "Delete the prefix again.",
+                deleted=deleted,
+            )
         if record.has_caller_key:
             call.is_outcome_unknown = True  # The keys are deleted, so no later error may say that nothing was applied.
             with call.writing(record.idempotency_key):
@@ -165,10 +169,11 @@ class EngineStore(LocalStore):
     async def _items_of_first_call(
         self, call: EngineCall, key: str, operations: Sequence[values.Operation], items: list[BatchItem]
     ) -> list[BatchItem]:
-        """Record which operations of a batch are invalid, and return the items that the first call with `key` had.
+        """Return a batch's operations as they were validated on the first call with this idempotency key.
 
-        Validation depends on the consistency level and on the engine's settings, and its outcome decides how the batch
-        is split into commits. A retry finds the idempotency records of those commits only if it is split identically.
+        A retry must split the batch into the same commits as the first call, or it would not find their idempotency
+        records. The split depends on which operations are invalid, and that can change with the consistency level and
+        the engine's settings. The first call therefore stores which operations were invalid.
         """
         errors = [item if isinstance(item, KvstoreError) else None for item in items]
         versioned = fingerprints.batch_fingerprint(operations)
@@ -266,13 +271,13 @@ class EngineStore(LocalStore):
             self._was_reached |= waiter.was_reached
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Restart the lease of a held lock. Raise LockLost if the token no longer holds the lock."""
+        """Restart the lease of a held lock. Raise LockLost if the caller's lock token no longer holds it."""
         call = self._call(timeout_s)
         if not await call.retry(call.engine.renew, await _holder_lease(call, name, token)):
             raise lock_lost_error()
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Release a held lock by revoking its lease. Raise LockLost if the token no longer holds the lock."""
+        """Release a held lock by revoking its lease. Raise LockLost if the caller's lock token no longer holds it."""
         call = self._call(timeout_s)
         lease = await _holder_lease(call, name, token)
         call.is_outcome_unknown = True  # Any revoke request that fails from here on may still have been applied.
@@ -292,7 +297,7 @@ class EngineStore(LocalStore):
     # -- votes -----------------------------------------------------------------------------------------------------
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Decide a vote for this candidate unless the vote is already decided, and return the decision."""
+        """Propose a candidate in a vote, and return the vote's result. The first proposal wins permanently."""
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
         key = _vote_key(name)
         call = self._call(timeout_s)
@@ -305,7 +310,7 @@ class EngineStore(LocalStore):
         return local_ops.vote_result(name, decided, call.is_outcome_unknown and decided == proposed)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
-        """Return the decision of a vote, or None if the vote is undecided."""
+        """Return the result of a vote, or None if no candidate has been proposed yet."""
         found = await self._call(timeout_s, is_read=True).read_cell(_vote_key(name))
         return None if found is None else local_ops.vote_result(name, layout.decode(found, vote.VoteDecision), False)
 
@@ -334,7 +339,7 @@ def _fingerprints(operations: Sequence[ValidatedOp]) -> Fingerprints:
 
 
 async def _holder_lease(call: EngineCall, name: str, token: str) -> int:
-    """Return the id of the lease under which the token holds the lock. Raise LockLost if it does not hold the lock."""
+    """Return the id of the lease under which a lock token holds a lock. Raise LockLost if it does not hold it."""
     claim_key = layout.lock_key(validation.lock_name(name.encode()), token_digest(validation.token(token)))
     claim = await call.read_cell(claim_key)
     if claim is None or claim.value != locks.HOLDS:

@@ -33,7 +33,7 @@ from kvstore.values import Value, Written
 PENDING = BALLOT_MAX
 """A placeholder for the version of written values, which is not known until the commit returns its revision."""
 CLOCK_STEP_MS = 2_000
-"""Expiry times are computed again if a lease response moves the estimate of the engine's clock by more than this."""
+"""If the estimate of the engine's clock changes by more than this during a write, expiry times are recomputed."""
 _PENDING_TEXT = version_text(PENDING)
 _ABSENT = Record(NONE, NONE, False, None)
 
@@ -68,7 +68,11 @@ class OptimisticTransaction:
         level: Level,
         idempotency: IdempotencyRecord | None,
     ) -> None:
-        """`level` applies only if all operations are plain reads. A transaction that may write is always strong."""
+        """Prepare a transaction.
+
+        The consistency `level` applies only if all operations are plain reads. A transaction that may write is always
+        strongly consistent.
+        """
         self._call = call
         self._leases = leases
         self._groups = groups
@@ -95,7 +99,8 @@ class OptimisticTransaction:
     async def run(self) -> list[Any]:
         """Run the transaction, retrying after conflicts, and return one result per operation.
 
-        A group that fails contributes only its error. Raise KvstoreError if the transaction cannot be completed.
+        If a group of operations that must apply together fails, the results contain only that group's error. Raise
+        KvstoreError if the transaction cannot be completed.
         """
         call = self._call
         idempotency = self._idempotency
@@ -123,7 +128,10 @@ class OptimisticTransaction:
 
     @property
     def _must_record(self) -> bool:
-        """True if even a failed condition must commit the idempotency record, to block any attempt in flight."""
+        """True if the idempotency record must be stored even when a condition fails.
+
+        The stored record prevents a delayed attempt of the same write from being applied later.
+        """
         return self._idempotency is not None and (self._idempotency.has_caller_key or self._call.is_outcome_unknown)
 
     async def _read(self) -> None:

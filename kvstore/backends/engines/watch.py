@@ -83,7 +83,7 @@ class _Cursor:
         """The stream continues after this revision."""
         self._fingerprint = PrefixFingerprint(0)
         self._resumed_at = ""
-        """The position part of the id at which the watch resumed. Events up to that position were already delivered."""
+        """The revision and key part of the event id at which the watch resumed. Events up to that one are skipped."""
         self._expiries = ExpiryTracker(call, prefix, 0)
 
     async def start(self, after: str | None) -> bool:
@@ -109,7 +109,7 @@ class _Cursor:
         return not after
 
     async def verify(self) -> None:
-        """Raise _HistoryLost or Compacted unless the engine still has the history that led to the cursor's position."""
+        """Check that the watch can resume. Raise _HistoryLost if the engine was restored, or Compacted if compacted."""
         await self._check(self._fingerprint.revision, self._fingerprint.digest)
 
     async def _check(self, revision: int, digest: str | None) -> None:

@@ -37,11 +37,11 @@ SWEEP_MAX = 4
 PAGE_VALUE_BYTES_MAX = 16 << 20
 """A page of a listing ends once its values reach this size, which bounds the memory that the page needs."""
 REPLICAS = 1
-"""A file counts as one replica, in receipts and for the `r` and `w` arguments."""
+"""The replica count of a local file, which is reported in results and is the limit for `r` and `w`."""
 
 
 def _receipt(level: Level, age_s: float | None = None) -> values.Receipt:
-    """Build a receipt. For a weak or eventual read, `age_s` is the time since the value was written."""
+    """Build the Receipt that says how a request was served. `age_s` is the value's age, for a weak or eventual read."""
     return values.Receipt(level=str(level), n=REPLICAS, needed=1, acks=1, age=age_s)
 
 
@@ -175,7 +175,7 @@ def _lock_state(file: ReadTransaction, name: str) -> LockState:
 
 
 def delete_if_expired(file: WriteTransaction, key: bytes, now_ms: int) -> Record | None:
-    """Delete the key's value if it has expired, and return the key's header afterwards. Fencing tokens are kept."""
+    """Delete the key's value if it has expired, and return the key's remaining metadata. Fencing tokens are kept."""
     header = file.header(key)
     if header is not None and header.is_expired(now_ms):
         header = header.as_tombstone()

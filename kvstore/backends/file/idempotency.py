@@ -1,9 +1,11 @@
-"""Idempotency records in a shared file. A write commits its results with it, and retries replay them for ten minutes.
+"""Idempotency records in a shared SQLite file, which make a write safe to retry for ten minutes.
 
-The records are stored in registers, which listings do not show, so a release without idempotency keys can still share
-the file. A record has two entries: the results with the legacy fingerprint, and the versioned fingerprint. Each entry
-has a second register whose name contains the expiry time. An older release reads only the first entry, and deletes both
-entries when they expire.
+A write stores its results in the same transaction as its data, and a retry returns the stored results. The records are
+internal rows that listings do not show, so a release without idempotency keys can still share the file.
+
+Each record has two rows. The first has the results and the request's hash in the format of older releases, and is the
+only row that those releases read. The second has the request's hash in the current format. Each row has an index row
+whose name contains the expiry time, so that any release deletes both rows when they expire.
 """
 
 from __future__ import annotations
@@ -67,7 +69,10 @@ def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTran
 
 
 def with_legacy_fingerprints(versioned: bytes, items: Sequence[BatchItem], level: Level) -> Fingerprints:
-    """Add the legacy fingerprints of a put, a delete or a batch, which depend on the consistency level."""
+    """Combine a request's hash with the hashes that older releases compute for it, one per consistency level.
+
+    The hashes show whether a reused idempotency key belongs to the same put, delete or batch.
+    """
     at_level = partial(legacy.file_operations, items)
     # The legacy fingerprint includes the error of each invalid operation. An older release may have found a different
     # error, because it ran the checks in another order or at another consistency level.

@@ -28,7 +28,7 @@ class QueuedWaiter(msgspec.Struct, frozen=True, array_like=True):
     """An entry in the queue of a lock."""
 
     token: bytes
-    """The digest of the token with which the waiter will hold the lock."""
+    """The hash of the secret lock token with which the waiter will hold the lock."""
     owner: str
     heartbeat_ms: int
 
@@ -39,25 +39,28 @@ class LockMetadata(msgspec.Struct, frozen=True, array_like=True):
     clock_id: str = ""
     """The id of the monotonic clock that all times in this metadata were read from."""
     lease_starts: tuple[tuple[int, int, int], ...] = ()
-    """One tuple per grant: its fencing token, its number of renewals, and the start of its lease in milliseconds."""
+    """One tuple per lock holder: its fencing token, its number of renewals, and its lease's start in milliseconds."""
     queue: tuple[QueuedWaiter, ...] = ()
     """The waiters, in order of arrival."""
 
     def lease_starts_ms(self) -> Mapping[GrantId, int]:
-        """Return the start time of each grant's current lease, keyed by the grant's identity."""
+        """Return the start time of each lock holder's lease, keyed by its fencing token and number of renewals."""
         return {(fence, renewals): since_ms for fence, renewals, since_ms in self.lease_starts}
 
     def is_heartbeat_due(self, token: bytes, now_ms: int) -> bool:
-        """Return True if the waiter with this token needs to record a heartbeat, or is not in the queue."""
+        """Return True if the waiter with this lock token needs to record a heartbeat, or is not in the queue."""
         waiter = next((waiter for waiter in self.queue if waiter.token == token), None)
         return waiter is None or now_ms - waiter.heartbeat_ms >= HEARTBEAT_MS
 
     def position(self, token: bytes) -> int:
-        """Return the number of waiters ahead of this token, which is the whole queue if the token is not queued."""
+        """Return how many waiters are ahead of this lock token in the lock's queue. If it is not queued, all are."""
         return next((position for position, waiter in enumerate(self.queue) if waiter.token == token), len(self.queue))
 
     def with_grants(self, state: LockState, now_ms: int) -> LockMetadata:
-        """Return the metadata for a new lock state. The lease of a new or renewed grant starts at `now_ms`."""
+        """Return a copy with lease start times for the lock's current holders.
+
+        New or renewed leases start at `now_ms`.
+        """
         known = self.lease_starts_ms()
         lease_starts = tuple((*grant.identity, known.get(grant.identity, now_ms)) for grant in state.grants)
         return LockMetadata(self.clock_id, lease_starts, self.queue)
@@ -80,12 +83,15 @@ class LockMetadata(msgspec.Struct, frozen=True, array_like=True):
 
 
 encode_metadata = msgspec.msgpack.Encoder().encode
-"""Encodes LockMetadata for storage in the lock's register row."""
+"""Encodes LockMetadata for storage in the lock's row of the SQLite file."""
 _decoder = msgspec.msgpack.Decoder(LockMetadata)
 
 
 def decode_metadata(encoded: bytes | None, clock_id: str, now_ms: int) -> LockMetadata:
-    """Decode a lock's metadata and drop the waiters that have timed out. Metadata from another clock becomes empty."""
+    """Decode a lock's metadata and drop the waiters that have timed out.
+
+    Metadata whose times come from another monotonic clock, as after a reboot, is discarded.
+    """
     metadata = LockMetadata() if encoded is None else _decoder.decode(encoded)
     if metadata.clock_id != clock_id:
         return LockMetadata(clock_id)

@@ -20,7 +20,7 @@ from kvstore.storage.engine import StorageError
 from kvstore.storage.shared_file.errors import FileBusy
 
 FIRST_PAUSE_S = 0.005
-"""The initial pause between polls for the first waiter in the queue. Each later position adds the same amount."""
+"""The initial pause between polls of a lock. Each waiter ahead in the queue adds the same amount."""
 PAUSE_GROWTH = 0.05
 """The fraction of the time already waited that is added to each pause. A long wait tolerates a longer delay."""
 PAUSE_S_MAX = 0.05
@@ -97,7 +97,7 @@ class FileLockWaiter:
                 return
 
     def _is_ready(self) -> bool:
-        """Return True if an attempt would succeed now, judging by the last state that was read."""
+        """Return True if an attempt to acquire the lock would succeed now, judging by the last state that was read."""
         state = self._lock.state
         if state is None or self._register.metadata.position(self._request.token) > 0:
             return False

@@ -24,11 +24,11 @@ from kvstore.storage.shared_file.transaction import WriteTransaction
 
 
 class FileLeaseTracker(LeaseTracker):
-    """Tracks when each lease started, using the earlier of this process's first observation and the time in the file.
+    """Tracks when each lock lease in a shared file started, to decide when an expired lock may be taken over.
 
-    The process that writes a grant or a renewal stores the time in the same transaction. The holder measures its lease
-    from before it sent the request, so the holder considers the lease expired before any other process does. The safety
-    argument of the base class therefore still holds.
+    A lease starts at the time stored in the file, or when this process first saw the lease, whichever is earlier. The
+    stored time is written in the transaction that grants or renews the lease. The holder starts counting before that
+    transaction, so the holder always considers its lease expired before any other process does.
     """
 
     _recorded: tuple[bytes, Mapping[GrantId, float]] = (b"", {})
@@ -59,11 +59,11 @@ class FileRegister:
         self._clock = clock
 
     async def read(self, timeout_s: float) -> bytes | None:
-        """Return the value of the register, or None if it was never written."""
+        """Return the value in this row of the file, or None if the row was never written."""
         return (await self._read_cell(timeout_s)).value
 
     async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
-        """Apply `function` to the register's value in one transaction. A result of None changes nothing."""
+        """Atomically replace the row's value with the result of `function`. A result of None changes nothing."""
         try:
             return await self._runner.write(lambda file: self._apply(file, function), timeout_s)
         except CommitFailed as error:
@@ -87,7 +87,7 @@ class FileRegister:
 
 
 class Contender(msgspec.Struct, frozen=True):
-    """The caller on whose behalf a LockRegister tries to acquire a lock."""
+    """The client that is trying to acquire a lock in a shared file."""
 
     token: bytes
     owner: str
@@ -96,10 +96,10 @@ class Contender(msgspec.Struct, frozen=True):
 
 
 class LockRegister(FileRegister):
-    """The register of a lock, which updates the lock's metadata in the same transaction as the lock's state.
+    """Reads and atomically updates one lock's row in a shared file: its holders, lease start times and queue.
 
-    If the register has a `contender`, it changes the lock's state only while no other waiter is ahead of that contender
-    in the queue.
+    If `contender` (a client that wants the lock) is set, the holders change only if no other waiter is ahead of that
+    client in the queue.
     """
 
     def __init__(
@@ -116,7 +116,8 @@ class LockRegister(FileRegister):
         self._leases = leases
         self.contender = contender
         self.leaving_token: bytes | None = None
-        """The token of a waiter that the next change removes from the queue."""
+        """The lock token of a waiter that has given up. The next update of the lock removes that waiter from the queue.
+        """
         self._committed_metadata = LockMetadata(clock_id)
         self.metadata = self._committed_metadata
         """The lock's metadata as of the last read or change through this object."""

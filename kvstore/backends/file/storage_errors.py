@@ -31,7 +31,7 @@ def to_client_error(error: StorageError, is_read: bool) -> KvstoreError:
 
 
 def register_client_error(error: RegisterError, is_read: bool) -> KvstoreError:
-    """Return the client error for a failed read or change of the register of a lock or a vote."""
+    """Return the client error for a failure to read or update the row that stores a lock or a vote."""
     cause = getattr(error, "reason", error)
     if isinstance(error, MayBeChanged):
         return errors.OutcomeUnknown(f"{cause}")

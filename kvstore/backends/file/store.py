@@ -62,7 +62,8 @@ RECORD_LOOKUP_TIMEOUT_S = 0.25
 READS_PER_YIELD = 16
 """A task yields to the event loop after this many reads.
 
-A direct read never suspends its task, so a polling loop would otherwise starve all other tasks.
+A read of the file normally completes without suspending its task, so a polling loop would otherwise starve all other
+tasks.
 """
 
 
@@ -127,9 +128,9 @@ class FileStore(LocalStore):
         return await version_filter.apply(found, partial(self._read, ReadTransaction.last_version, options.timeout_s))
 
     def read_direct(self, key: str, options: CallOptions, may_queue: bool = True) -> values.Value | UnsetType | None:
-        """Read a key on the calling thread. Return UNSET if the caller must use read() instead.
+        """Read a key from the file on the caller's thread. Return UNSET if the caller must use read() instead.
 
-        If `may_queue` is True, the call waits for a direct read that another thread is running.
+        If another thread is reading in the same way, wait for that thread only if `may_queue` is True.
         """
         try:
             level = self._consistency_level(options)
@@ -228,7 +229,7 @@ class FileStore(LocalStore):
     ) -> list[Any]:
         """Run `work` in a write transaction, or replay the results recorded under the call's idempotency key.
 
-        `identify` computes the fingerprints of the request. It is called only if there is an idempotency key.
+        `identify` computes the hashes that identify the request. It is called only if there is an idempotency key.
         """
         timeout_s = options.timeout_s
         if (key := options.idempotency_key) is None:
@@ -259,11 +260,11 @@ class FileStore(LocalStore):
             raise
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Restart the lease of a held lock. Raise LockLost if the token no longer holds the lock."""
+        """Restart the lease of a held lock. Raise LockLost if the caller's lock token no longer holds it."""
         await self._run_as_holder(RegisterLock.renew, name, token, timeout_s)
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Release a held lock. Raise LockLost if the token no longer holds the lock."""
+        """Release a held lock. Raise LockLost if the caller's lock token no longer holds it."""
         await self._run_as_holder(RegisterLock.release, name, token, timeout_s)
 
     async def _run_as_holder(
@@ -305,7 +306,10 @@ class FileStore(LocalStore):
         return RegisterLock(key, register, self._leases), register
 
     def _describe_lock(self, key: bytes, cell: RegisterRow) -> values.LockInfo | None:
-        """Describe the lock in a register row. Expired grants are left out, because any caller may take them over."""
+        """Describe a lock from its row in the file.
+
+        Holders whose leases have expired are omitted, because any caller may take the lock over from them.
+        """
         register = LockRegister(key, self._runner, self._clock, self._clock_id, self._leases)
         register.observe(cell)
         state: LockState = lock_state.decode(cell.value)
@@ -329,13 +333,13 @@ class FileStore(LocalStore):
     # -- votes -----------------------------------------------------------------------------------------------------
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Decide a vote for this candidate unless the vote is already decided, and return the decision."""
+        """Propose a candidate in a vote, and return the vote's result. The first proposal wins permanently."""
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
         voted = await _with_client_errors(self._vote(name).propose(proposal, self._timeout_or_default(timeout_s)))
         return local_ops.vote_result(name, voted.decision, voted.is_new)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
-        """Return the decision of a vote, or None if the vote is undecided."""
+        """Return the result of a vote, or None if no candidate has been proposed yet."""
         vote = self._vote(name)
         decided = await _with_client_errors(vote.decision(self._timeout_or_default(timeout_s)), is_read=True)
         return None if decided is None else local_ops.vote_result(name, decided, False)

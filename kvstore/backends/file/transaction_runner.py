@@ -21,9 +21,9 @@ from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransa
 T = TypeVar("T")
 
 LONGEST_PAUSE_S = 0.01
-"""The longest pause between the first retries. It is enough for a few ordinary commits by other processes."""
+"""The initial limit of the pause before retrying a locked file. Other processes can commit a few times in it."""
 SHORTEST_PAUSE_S = 0.0005
-"""The longest pause between retries for a caller that has waited PAUSE_DECAY_S or more."""
+"""The limit of the pause before retrying a locked file, once the caller has waited PAUSE_DECAY_S or more."""
 PAUSE_DECAY_S = 0.2
 """The waiting time over which the pauses between retries shrink from LONGEST_PAUSE_S to SHORTEST_PAUSE_S."""
 

@@ -51,8 +51,9 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options
 def batch_body(operations: Sequence[TxnStep]) -> bytes:
     """Encode the body of a batch request.
 
-    A node computes the idempotency fingerprint from the body. So the body is the one that an older client would send
-    (which sends all valid UTF-8 as text), unless that body would be too large for an older node.
+    A node recognizes a retried batch by a hash of the body, so clients of all releases should encode a batch
+    identically. Like older clients, this function therefore sends every valid UTF-8 value as text. It switches such
+    values to base64 only if the body would otherwise be too large for an older node.
     """
     body = _encode_batch(operations, _shortest_fields)
     if b'"value_base64"' not in body:

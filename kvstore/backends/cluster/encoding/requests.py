@@ -93,7 +93,7 @@ def _condition_headers(operation: TxnStep) -> dict[str, str]:
 
 
 def specific_fields(step: TxnStep) -> dict[str, int | str]:
-    """Return the fields that only some operations have, under their JSON names."""
+    """Return the JSON fields that are specific to the type of an operation, such as the `by` of an increment."""
     if isinstance(step, (Put, GetSet)):
         return {"keep_ttl": True} if step.keep_ttl else {}
     if isinstance(step, Incr):

@@ -42,7 +42,7 @@ _RECEIPT_FIELD = re.compile(r'([a-z]+)=(?:"([^"]*)"|([^,\s]+))')
 
 
 def receipt_of(headers: Mapping[str, str]) -> Receipt | None:
-    """Return the parsed KV-Receipt header, or None if the header is missing or invalid."""
+    """Parse the KV-Receipt header, which says which replicas served a request. Return None if missing or invalid."""
     text = headers.get("KV-Receipt")
     return None if text is None else _parse_receipt(text)
 
@@ -57,7 +57,7 @@ def _parse_receipt(text: str) -> Receipt | None:
 
 
 def receipt_text(receipt: Receipt) -> str:
-    """Format a receipt as the value of a KV-Receipt header."""
+    """Format a Receipt (the consistency level and the replicas that served a request) as a KV-Receipt header."""
     fields = {
         "consistency": receipt.level,
         "n": receipt.n,
@@ -108,7 +108,9 @@ def decode_response(response: NodeResponse, decoder: ResponseDecoder[Result], *,
         reason = f"missing {error}" if isinstance(error, KeyError) else str(error)
         summary = f"{describe_foreign_response(response)} ({reason})"
         if is_read:
-            raise ReadFailed(f"{summary}. Nothing was read. It is safe to retry.", status=response.status) from error
+            raise ReadFailed(
+                f"{summary}. The read failed, and can safely be retried.", status=response.status
+            ) from error
         detail = f"{summary}. The write may or may not have been applied. Read the data before you retry."
         raise OutcomeUnknown(detail, status=response.status) from error
 
@@ -122,7 +124,10 @@ def describe_foreign_response(response: NodeResponse) -> str:
 
 
 def batch_result_of(operation: Operation, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written:
-    """Decode the result of one successful operation of a batch. `receipt` is the receipt of the whole batch."""
+    """Decode the JSON result of one successful operation of a batch.
+
+    `receipt` says which replicas served the batch as a whole.
+    """
     if isinstance(operation, Get):
         value = _value_bytes(result) or b""
         return Value(operation.key, value, result["version"], result["content_type"], result.get("expires_in"), receipt)
@@ -158,7 +163,7 @@ def _value_from_json(key: str, found: Mapping[str, Any], receipt: Receipt | None
 
 
 def page_count_of(field: str, response: NodeResponse) -> tuple[int, str | None]:
-    """Return the number of counted or deleted keys from the JSON field `field`, and the key after which to continue."""
+    """Decode one page of a prefix count or prefix delete. Return the number of keys and the key to continue after."""
     body = response.json()
     return msgspec.convert(body[field], int), body.get("next")
 
@@ -212,9 +217,7 @@ _ERROR_CLASS_BY_STATUS: dict[int, type[KvstoreError]] = {
 }
 """The error classes for responses without a known error code, such as the responses of a proxy."""
 _STANDARD_FIELDS = frozenset({"type", "title", "detail", "code", "status", "receipt"})
-"""The problem fields that are not copied to `error.fields`, because the error has attributes for them or they add
-nothing.
-"""
+"""The fields of a JSON error response that are redundant, and so are not copied to the exception's `fields`."""
 
 
 def problem_fields_of(response: NodeResponse) -> Mapping[str, Any]:
@@ -229,7 +232,7 @@ def problem_fields_of(response: NodeResponse) -> Mapping[str, Any]:
 
 
 def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str, str], is_read: bool) -> KvstoreError:
-    """Convert the problem fields of an error response, or of one failed operation of a batch, to an exception."""
+    """Convert the JSON fields of an error response, or of one failed operation of a batch, to an exception."""
     code = str(fields.get("code") or f"status-{status}")
     detail = str(fields.get("detail") or fields.get("title") or f"Request failed: HTTP {status} without details.")
     if "lost_version" in fields:  # A node may use the code `quorum-unavailable` for the sake of older clients.

@@ -1,7 +1,7 @@
-"""Applies session guarantees to requests, and records the versions that responses show.
+"""Implements read-your-writes sessions for HTTP requests to a cluster.
 
-A request in a session tells the node the oldest version that it may return. kvstore/api/sessions.py defines the
-session.
+Each request in a session tells the node the oldest version of the key that the node may return. The version in each
+response is then recorded in the session. kvstore/api/sessions.py defines the session's state.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from kvstore.storage.ballot import parse_version, version_text
 
 
 def with_session(session: SessionVersions, request: Request, keys: Sequence[str]) -> Request:
-    """Return the request with the session's requirements added.
+    """Return the request with the minimum key versions that a read-your-writes session requires.
 
-    A plain get, put or delete carries only the minimum version of its key. The whole session is sent if the node has
-    more to do: record the keys of an atomic operation or a transaction, or make the request strong because the session
-    has no space to track its key.
+    A plain get, put or delete carries only the minimum version of its own key. The whole session state is sent in two
+    cases. For an atomic operation or a transaction, the node adds the new versions to the session. If the session is
+    too full to track the key, the node upgrades the request to strong consistency.
     """
     versions = [session.reserve(key.encode()) for key in keys]
     if not request.path.startswith(KEYS) or versions[0] is None:
@@ -33,7 +33,7 @@ def with_session(session: SessionVersions, request: Request, keys: Sequence[str]
 
 
 def note_response(session: SessionVersions, keys: Sequence[str], response: NodeResponse) -> None:
-    """Record the versions from a successful response in the session.
+    """Record the key versions from a successful response in the client's read-your-writes session.
 
     A malformed response raises the same errors as a response decoder (see responses.decode_response).
     """
@@ -45,6 +45,6 @@ def note_response(session: SessionVersions, keys: Sequence[str], response: NodeR
 
 
 def note_error(session: SessionVersions, keys: Sequence[str], error: KvstoreError) -> None:
-    """Record in the session the version that an error reveals: that of a failed condition, or that of a deleted key."""
+    """Update a read-your-writes session with the key version in a failed-condition or not-found error."""
     if (isinstance(error, ConditionFailed) or error.code == "not-found") and (version := error.fields.get("version")):
         session.record(error.fields.get("key", keys[0]).encode(), parse_version(version))

@@ -17,7 +17,7 @@ from functools import partial
 QUIET_S = 0.2
 """A node that has responded within this time counts as alive without a probe."""
 PROBE_TIMEOUT_S = 0.6
-"""The initial timeout of a probe. Together with QUIET_S, it lets a request fail over in less than a second."""
+"""The initial timeout of a liveness probe. It is short enough for a request to fail over within one second."""
 PROBE_TIMEOUT_S_MAX = 5.0
 """The probe timeout doubles after each failed probe, up to this value, because the network may just be slow."""
 LOOP_LAG_S = 0.1
@@ -34,9 +34,10 @@ SUSPECT_S_MAX = 0.4
 On a loaded machine all probes are slow, so a probe may take twice as long as the previous one, up to this limit.
 """
 PROBE_INTERVAL_S = 0.35
-"""The time between probes of a node while a request, such as a wait for a lock, is pending there.
+"""The time between liveness probes of a node while a request, such as a wait for a lock, is pending there.
 
-Together with SUSPECT_S, this leaves over a third of a second for another node to take over within one second.
+The goal is to fail over within one second. This interval plus SUSPECT_S is the time to detect a dead node, which leaves
+over a third of a second for another node to respond.
 """
 LOCK_WAIT_SILENCE_S_MAX = 5.0
 """How long a node may be unresponsive before the client abandons a wait for a lock at that node.
@@ -51,7 +52,7 @@ SendProbe = Callable[[str, float], Awaitable[str | None]]
 
 @dataclass(slots=True)
 class _NodeLiveness:
-    """The probe state of one node."""
+    """What the client knows about whether one node is alive, from its responses and from liveness probes."""
 
     last_response_s: float = float("-inf")
     probe_timeout_s: float = PROBE_TIMEOUT_S

@@ -30,13 +30,16 @@ if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one req
     from kvstore.backends.cluster.routing.router import Router
 
 CONTENDED_S = 1.0
-"""For this long after a lock was found held, acquire requests skip the initial attempt that does not wait."""
+"""How long the client treats a lock as contended after finding it held by someone else.
+
+A request for a contended lock joins the queue at once, without first trying to get the lock without waiting.
+"""
 CONTENDED_LOCKS_MAX = 1_000
 """The number of contended locks that a client remembers. The limit only bounds memory use."""
 MISDIRECTED = 421
 """The status with which a node's peer port rejects a client. The request had no effect (RFC 9110, 15.5.20)."""
 _PREFER_ANOTHER_NODE = frozenset({503, 504, 507})
-"""The statuses that may mean that only the responding node is partitioned or out of disk space, and not the cluster."""
+"""The HTTP statuses after which the client prefers another node, as this one may be partitioned or out of disk."""
 
 
 class NodePool:
@@ -66,8 +69,7 @@ class NodePool:
         """The endpoints whose last response said that the node is shutting down."""
         self._contended_until_s: dict[str, float] = {}
         self.keyless_until_s: dict[tuple[object, ...], float] = {}
-        """The time until which writes are sent without a generated idempotency key, for each endpoint and kind of
-        write.
+        """For each endpoint and kind of write that rejected a generated idempotency key, when to try sending one again.
         """
 
     def open(self) -> None:
@@ -104,9 +106,7 @@ class NodePool:
         return f"{'https' if any(endpoint.startswith('https:') for endpoint in self.endpoints) else 'http'}://{address}"
 
     def is_contended(self, lock_path: str) -> bool:
-        """Return True if another client held this lock a moment ago, so that an attempt that does not wait would be
-        wasted.
-        """
+        """Return True if another client recently held this lock, so a request should join its queue at once."""
         return lock_path in self._contended_until_s and self.loop.time() < self._contended_until_s[lock_path]
 
     def note_contended(self, lock_path: str) -> None:
@@ -116,7 +116,7 @@ class NodePool:
         self._contended_until_s[lock_path] = self.loop.time() + CONTENDED_S
 
     def route_of(self, request: Request, *, may_wait: bool = True) -> Destination | None:
-        """Return the request's routing destination, or None if this client does not route the request."""
+        """Return the request's key and whether to send it to the key's primary, or None if any node will do."""
         if self._router is None:
             return None
         if request.lowest_key is not None:
@@ -148,7 +148,7 @@ class NodePool:
         self._note_stopping(response)
 
     def deprioritize(self, endpoint: str) -> None:
-        """Make later requests start at the endpoint after this one, unless they already start elsewhere."""
+        """If new requests currently try this endpoint first, make them try the next endpoint first instead."""
         if self.endpoints[self._preferred] == endpoint:
             self._preferred = (self._preferred + 1) % len(self.endpoints)
         if self._router is not None:
@@ -165,7 +165,7 @@ class NodePool:
         """Probe a node. Return None if the node responds or closes the connection in time, and otherwise an error
         message.
 
-        The probe carries no token, because a node delays its response to an invalid token.
+        The probe carries no access token, because a node delays its response to an invalid token.
         """
         try:
             sent_s = self.loop.time()

@@ -1,7 +1,7 @@
-"""Issues request ids, which make a write of one key safe to retry at no extra cost for the first attempt.
+"""Issues request ids: idempotency keys that consist of a client id, a sequence number and a timestamp.
 
-A request id contains the cluster's time, so this module also tracks the clock of each node. kvstore/api/request_ids.py
-defines the format.
+A request id makes a write of one key safe to retry, at no extra cost for the first attempt. The timestamp must follow
+the cluster's clock, so this module also tracks the clock of each node. kvstore/api/request_ids.py defines the format.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvstore.api import request_ids
 from kvstore.cluster.runtime.clock import SystemClock
 
 SAMPLE_S_MAX = 1.0
-"""The node's time in a response that took longer than this is too inexact to use."""
+"""The longest round trip for which the timestamp in a node's response is accurate enough to estimate its clock."""
 VALID_S = 3_600.0
 """How long a sample of a node's clock is used. After that, the client's clock may have drifted too far."""
 STEP_MS_MAX = 1_000
@@ -31,7 +31,7 @@ class _ClockSample(Struct, frozen=True, gc=False):
 
 
 class RequestIdSeries:
-    """A sequence of numbered writes that share one random client id."""
+    """A random client id and a counter, which together give each write a unique id for deduplicating retries."""
 
     def __init__(self) -> None:
         self.client = secrets.randbits(60)
@@ -42,7 +42,7 @@ class RequestIdSeries:
 
 
 class IssuedRequestId(Struct, frozen=True, gc=False):
-    """The request id of one write, as an idempotency key, with the series and the number that it was made from."""
+    """The id that lets nodes deduplicate retries of one write, with the counter and sequence number it came from."""
 
     key: str
     series: RequestIdSeries
@@ -50,17 +50,17 @@ class IssuedRequestId(Struct, frozen=True, gc=False):
 
 
 class RequestIds:
-    """Issues the request ids of one client in one process."""
+    """Issues request ids, the sequence-numbered idempotency keys of one client's writes in one process."""
 
     def __init__(self) -> None:
         self._clock = SystemClock()
         self._samples: dict[str, _ClockSample] = {}
         self._without_ids: set[str] = set()
-        """The endpoints whose last response did not have the cluster's time, which means that they do not support
-        request ids.
+        """The endpoints that do not support request ids, as shown by a last response without the cluster time header.
         """
         self._series = {True: RequestIdSeries(), False: RequestIdSeries()}
-        """One series for writes that start on the event loop, and one for those that start on the calling thread."""
+        """The two counters for request ids: one for writes sent from the event loop, and one for the caller's thread.
+        """
 
     def note_time(self, endpoint: str, headers: Mapping[str, str], took_s: float) -> None:
         """Record the node's clock from a response. Request ids use the cluster's time, because the client's may be
@@ -109,9 +109,10 @@ class RequestIds:
         )
 
     def finish(self, issued: IssuedRequestId, *, is_known: bool) -> None:
-        """Record that a write has ended.
+        """Record that a write with a request id has ended and will not be retried automatically.
 
-        If the write's outcome is unknown, start a new series, so that nodes keep the write's result for a retry.
+        Later request ids with the same client id allow nodes to discard this write's result. If the outcome is unknown,
+        the application may still retry, so later writes switch to a new client id.
         """
         if is_known:
             issued.series.unfinished.pop(issued.number, None)

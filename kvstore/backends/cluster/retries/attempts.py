@@ -35,7 +35,7 @@ from kvstore.backends.cluster.transport.pipeline_connection import Exchange
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
 
 QUEUED_S_MIN = 1.0
-"""A wait for a lock that lasted at least this long before it broke is assumed to have been queued by a node."""
+"""If a lock request was open for this long before its connection broke, assume that a node had queued it."""
 RELEASE_TIMEOUT_S = 2.0
 """The timeout for releasing a lock that a lost attempt may have acquired. If the release fails, the lease expires
 anyway.
@@ -50,10 +50,9 @@ PAGE_HEDGE_DELAY_S = 2.0
 These requests are expensive, and a shorter delay would make busy nodes repeat each other's work.
 """
 FAST_PATH_TIMEOUT_S_MIN = 0.5
-"""The shortest timeout with which a request may take the fast path, where the request has no timer of its own at first.
-"""
+"""The shortest timeout for which a request's first attempt may be sent without a timer, to save processor time."""
 CLOCK_PROBE_SHARE = 0.25
-"""The fraction of its remaining time that a write may spend on a probe to learn the cluster's clock."""
+"""The fraction of its remaining time that a write may spend on fetching the cluster's time for its request id."""
 NEW_TOKEN = "KV-New-Token"
 _SHORT_REQUESTS = (KEYS, INCR, APPEND, TOUCH, GETSET, TXN, LOCKS)
 
@@ -74,8 +73,8 @@ class RequestAttempts:
         self._authorization = pool.connections.credentials.headers() if policy.key else {}
         """The Authorization header for all attempts with an idempotency key.
 
-        Idempotency keys are scoped to a token, so a retry with a token that was rotated meanwhile would be applied
-        again.
+        Idempotency keys are scoped to an access token. If a retry used a newly rotated access token, the write would be
+        applied again.
         """
         self._route = pool.route_of(request)
         self._may_have_id = request.may_have_id and request.is_key_optional
@@ -83,9 +82,9 @@ class RequestAttempts:
         self._tokens = {} if request.lock_tokens is None else request.lock_tokens
         self._is_on_loop = asyncio._get_running_loop() is pool.loop  # noqa: SLF001
         self.starts_on_loop = self._is_on_loop
-        """False if a synchronous caller runs this coroutine on its own thread, until the coroutine first suspends."""
+        """Whether the request starts on the event loop, as opposed to the thread of a synchronous caller."""
         self._first_exchange: Exchange | BlockingExchange | None = None
-        """The first attempt, if _try_fast_path() has left it unfinished."""
+        """The request's first attempt, if _try_fast_path() has sent it and its response has not arrived yet."""
 
     def unsent_error(self, error: NotApplied) -> KvstoreError:
         """Return the error to raise if this request cannot be started."""
@@ -113,11 +112,11 @@ class RequestAttempts:
                 self._pool.ids.finish(self._id, is_known=is_known)
 
     async def _try_fast_path(self) -> NodeResponse | None:
-        """Make the first attempt without a task or a timer, if its node is known to be healthy.
+        """Send a request's first attempt cheaply, without an asyncio task or a timer, if the node is healthy.
 
-        Return None if _run_with_retries() has to continue, either with a new attempt or with this attempt because it is
-        slow. For a lock, this attempt does not wait, so it can go to the lock's primary and share an HTTP request with
-        other calls.
+        Return None if the attempt failed or is slow, in which case _run_with_retries() takes over. For a lock, this
+        attempt does not join the queue, so it can go to the lock's primary and be combined with other calls in one HTTP
+        request.
         """
         request = self._request
         pool = self._pool
@@ -167,7 +166,7 @@ class RequestAttempts:
         return "" if self._request.lock_tokens is None else secrets.token_hex(24)
 
     def _may_write_at_once(self, endpoint: str) -> bool:
-        """Return True if a write to this endpoint needs no probe first."""
+        """Return True if a write can be sent to this endpoint without first checking that the node is alive."""
         pool = self._pool
         if pool.keyless_until_s:
             return False
@@ -176,7 +175,7 @@ class RequestAttempts:
         return len(pool.endpoints) == 1 and not self._needs_clock(endpoint)
 
     def _needs_clock(self, endpoint: str) -> bool:
-        """Return True if this write could have a request id, but the client does not know the cluster's time."""
+        """Return True if the client must fetch the cluster's time to give this write a timestamped request id."""
         wants_id = self._may_have_id and self._id is None and self._policy.key and not self._policy.may_be_applied
         return bool(wants_id) and self._pool.ids.needs_time(endpoint)
 
@@ -245,7 +244,8 @@ class RequestAttempts:
         """Make one attempt. Return the successful response, or None if a retry may follow. Raise an error that is
         final.
 
-        The future `silence` is resolved when a wait for a lock should also start at another node.
+        For a lock request, the future `silence` is resolved if the node seems to be down, so that the caller can also
+        queue at another node.
         """
         request = self._request
         policy = self._policy
@@ -317,8 +317,8 @@ class RequestAttempts:
     def _note_failure(self, endpoint: str, error: KvstoreError, response: NodeResponse | None) -> None:
         """Prepare the next attempt, or raise the error that ends the request.
 
-        If the node rejected a generated idempotency key, a request id falls back to a random key, and a random key to
-        no key.
+        If the node rejected a generated idempotency key, the next attempt uses a simpler kind. A sequence-numbered key
+        (request id) is replaced by a random key, and a random key is dropped.
         """
         policy = self._policy
         if not (
@@ -334,8 +334,10 @@ class RequestAttempts:
             self._pool.keyless_until_s[self._write_kind(endpoint)] = self._now_s() + KEYLESS_S
 
     def _note_failed_acquire(self, token: str, error: KvstoreError, waited_s: float) -> None:
-        """Forget a lock token that was certainly not granted. Also record if the failure proves that a node was
-        reached.
+        """Handle a failed attempt to acquire a lock.
+
+        Forget the attempt's lock token if the lock was certainly not granted. Also record whether the failure shows
+        that a node exists at the address.
         """
         if isinstance(error, OutcomeUnknown):
             self._pool.was_reached |= waited_s > QUEUED_S_MIN

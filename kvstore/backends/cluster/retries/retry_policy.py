@@ -7,8 +7,8 @@
   with OutcomeUnknown, and is never sent again.
 - Any other error is passed to the caller.
 
-A write with an idempotency key is applied once however often it is sent, so it is retried too. Once an attempt may have
-been applied, only a success or a failed condition makes the outcome known again.
+A write with an idempotency key is applied once however often it is sent, so it is retried too. If an attempt may have
+been applied, the outcome counts as unknown until a retry returns a success or a failed condition.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class RetryPolicy:
         self._now_s = pool.loop.time
         self.began_s = self._now_s()
         self.retry_window_start_s = self.began_s
-        """The time from which the timeout for retries counts. Time spent waiting in a lock's queue moves it forward."""
+        """The time at which the request's retry timeout starts. Time spent waiting in a lock's queue is not counted."""
         self.deadline_s = self.began_s + request.wait_s + timeout_s
         self.not_before_s: dict[str, float] = {}
         """The earliest time at which each endpoint that failed may be tried again."""
@@ -74,20 +74,20 @@ class RetryPolicy:
         """The last error of each endpoint that gave no response."""
         self.error: KvstoreError | None = None
         key = request.idempotency_key
-        """The idempotency key of the current attempt. After a lost response, the key no longer changes."""
         self.key = key
-        """The idempotency key of the current attempt. After a lost response it does not change any more."""
+        """The idempotency key of the current attempt. After a lost response, the key no longer changes."""
         self.may_be_applied = key is not None and not request.is_key_optional and key.startswith(GENERATED_KEY_PREFIX)
         """Whether an earlier attempt may have been applied.
 
-        This is true from the start if the caller passes a generated key, because such a key comes from an
-        OutcomeUnknown error.
+        This is true from the start if the caller passes an idempotency key that the client generated. The caller can
+        only have taken such a key from an earlier OutcomeUnknown error.
         """
 
     def remaining_s(self) -> float:
         """Return the number of seconds during which further attempts may start.
 
-        A lock request that no node has queued gets only the ordinary timeout, and not its whole wait time.
+        Until a node has queued a lock request, the request is retried only for the ordinary timeout, and not for the
+        whole time that the caller would wait for the lock.
         """
         window_s = max(self._timeout_s, TIMEOUT_S) if self.may_be_applied else self._timeout_s
         return min(self.deadline_s, self.retry_window_start_s + window_s) - self._now_s()
@@ -211,7 +211,7 @@ def rejects_idempotency_key(error: KvstoreError) -> bool:
 def _may_mistake_retry(request: Request, error: KvstoreError) -> bool:
     """Return True if an `idempotency-key-reused` error may be false.
 
-    Nodes of older releases include their own settings in the fingerprint of some requests. Such a node can mistake a
+    Nodes of older releases include their own settings in the hash that identifies a request. Such a node can mistake a
     retry for a different request if the first attempt went to a node with other settings.
     """
     depends_on_settings = request.path in (TXN, BATCH, LISTING) or request.path.startswith(APPEND)

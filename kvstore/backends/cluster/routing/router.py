@@ -3,11 +3,11 @@
 - The table is first loaded when the client has sent enough requests for routing to pay off. A command that sends one
   request therefore makes no extra requests. To load the table, the router requests GET /v1/cluster from each endpoint.
 - The table is refreshed periodically. It is refreshed sooner if an endpoint fails, stops responding, is unavailable or
-  shutting down, or responds with an unexpected epoch or node name.
+  shutting down, or responds with an unexpected node name or epoch (topology version).
 - An endpoint that fails is removed from the table until the next refresh. An endpoint that responds as several nodes,
   as a load balancer does, is removed permanently.
-- A table with an old epoch stays in use until the next refresh, because a membership change takes five epochs and most
-  of them move no primary.
+- A table with an old epoch stays in use until the next refresh. A membership change raises the epoch five times, and
+  most of those steps do not change any key's primary.
 
 Routing decides only which endpoint is tried first. It changes neither the request nor the order of the other endpoints.
 """
@@ -37,7 +37,8 @@ If a node's health changes, some requests take an extra hop for up to this long.
 REFRESH_RETRY_S = 1.0
 """The delay before a routing table that seems stale is refreshed.
 
-The delay doubles, up to REFRESH_INTERVAL_S, while any endpoint is unreachable, has an old epoch or is not a member.
+The delay doubles, up to REFRESH_INTERVAL_S, while any endpoint is unreachable, reports an outdated topology or is not a
+cluster member.
 """
 REFRESH_TIMEOUT_S = 1.0
 """A node that does not return its cluster overview within this time is left out of the routing table."""
@@ -64,7 +65,8 @@ class Router:
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
         self._load_balancers: set[str] = set()
-        """The endpoints that have responded as several different nodes."""
+        """The endpoints that appear to be load balancers, because several different nodes have responded through them.
+        """
         self._fetch_overview = fetch_overview
         self._random = source or random.Random()
         self._replica_offset = self._random.randrange(1 << 16)

@@ -90,18 +90,17 @@ class RoutingTable:
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
         }
-        """For each endpoint, the text (node name and epoch) that its KV-Receipt header contains while this table is
-        correct.
+        """The node name and topology version that each endpoint's responses should report while this table is current.
         """
 
     @staticmethod
     def from_overviews(overviews: Mapping[str, RoutingOverview], replica_offset: int) -> RoutingTable | None:
-        """Build a table from the overview of each endpoint. Return None if there are fewer than two nodes to choose
-        from.
+        """Build a routing table from each endpoint's response to GET /v1/cluster.
 
-        Only overviews with the newest epoch count, and only those from the cluster of the first member that responded.
-        A member is healthy if more than half of these overviews say so, because a partitioned node reports itself as
-        healthy and all other nodes as unhealthy.
+        Return None if there are fewer than two nodes to choose from. Responses with an outdated topology are ignored,
+        and so are responses from a different cluster than the first. A member counts as healthy if more than half of
+        the remaining responses say so, because a partitioned node reports itself as healthy and all other nodes as
+        unhealthy.
         """
         overviews = {endpoint: overview for endpoint, overview in overviews.items() if overview.is_from_member}
         first = next(iter(overviews.values()), None)

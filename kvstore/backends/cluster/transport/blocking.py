@@ -57,9 +57,7 @@ class BlockingConnection:
 
 
 class BlockingPool:
-    """The connections for calling threads: at most one idle connection per endpoint. An exchange owns a connection in
-    use.
-    """
+    """A pool of blocking sockets for synchronous callers. It keeps at most one idle connection per endpoint."""
 
     def __init__(self, addresses: KnownAddresses, credentials: Credentials, pipeline: Pipeline) -> None:
         self._addresses = addresses
@@ -92,7 +90,7 @@ class BlockingPool:
             connection.socket.close()
 
     def close(self) -> None:
-        """Close the idle connections. A connection that is in use is closed when its exchange ends."""
+        """Close the idle connections. A connection that is in use is closed when its request ends."""
         self._is_closed = True
         for endpoint in list(self._idle):
             if (connection := self._idle.pop(endpoint, None)) is not None:
@@ -121,7 +119,7 @@ class BlockingPool:
 
 
 class BlockingExchange:
-    """One request that starts on the calling thread. On the event loop, it behaves like the pipeline's Exchange."""
+    """One HTTP request that is sent from the caller's thread. If the response is slow, the event loop takes over."""
 
     def __init__(self, pool: BlockingPool, connection: BlockingConnection, call: Call) -> None:
         self._pool = pool
@@ -149,7 +147,7 @@ class BlockingExchange:
 
     @property
     def result(self) -> asyncio.Future[ExchangeResult]:
-        """Return a future for the result. The first use, which must be on the event loop, makes the loop take over."""
+        """Return a future for the response, and hand the socket over to the event loop. Call this on the event loop."""
         if self._future is None:
             loop = self._pool.pipeline.loop
             self._future = loop.create_future()

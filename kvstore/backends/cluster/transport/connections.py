@@ -46,7 +46,9 @@ class Connections:
         file.
         """
         self._urls = {without_user(url): url for url in parse_endpoints(endpoints, credentials.scheme)}
-        """The full URL of each endpoint. A URL may have a user name and password for a proxy, which replace the token.
+        """The full URL of each endpoint.
+
+        A URL may have a user name and password for a proxy, which are sent instead of the access token.
         """
         self.endpoints = tuple(self._urls)
         credentials.check(self.endpoints)
@@ -55,7 +57,9 @@ class Connections:
         self._release: Callable[[], object] = lambda: None
 
     def open(self, pipeline: Pipeline | None = None) -> None:
-        """Prepare for requests on the running event loop. Without a pipeline, all requests are sent with aiohttp.
+        """Prepare for requests on the running event loop.
+
+        Without a `pipeline` (the lightweight HTTP client), all requests are sent with aiohttp.
 
         Call this method again on a new loop if the previous loop has ended or belongs to a parent process.
         """
@@ -89,7 +93,7 @@ class Connections:
             self._release()
 
     def uses_token(self, endpoint: str) -> bool:
-        """Return True if requests to this endpoint carry the token, and False if its URL has a password."""
+        """Return True if requests to this endpoint carry the access token, and False if its URL has a password."""
         return self._urls.get(endpoint, endpoint) == endpoint
 
     async def send(
@@ -170,7 +174,7 @@ class _Pools:
 
 
 def _is_plain(call: Call) -> bool:
-    """Return True if the request can be written without escaping or checks, and its response has the usual framing."""
+    """Return True if a request is simple enough for the lightweight HTTP client, and so does not need aiohttp."""
     text = "".join([call.target, *call.headers.values()])
     return call.method != "HEAD" and text.isascii() and text.isprintable() and " " not in call.target
 

@@ -38,13 +38,14 @@ from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable
 
 SHARED_CALLS_MAX = 32
-"""The most calls in one shared request. With more, the client and the node would alternate instead of working in
-parallel.
+"""The maximum number of client calls that are combined into one HTTP request.
+
+With larger requests, the client and the node would wait for each other instead of working in parallel.
 """
 SLOW_S = 0.05
 """If a response takes longer than this, the caller is woken so that it can enforce its deadline and try other nodes."""
 UNSHARED_S = 30.0
-"""How long calls are sent individually to an endpoint that rejected a shared request, as a proxy may do."""
+"""How long the client stops combining calls into one HTTP request after an endpoint, such as a proxy, rejects that."""
 NEXT_ADDRESS_S = 0.25
 """When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""
 READ_BYTES = 256 << 10
@@ -71,11 +72,12 @@ class Pipeline:
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._is_sweep_soon = False
         self._was_shared = False
-        """Whether the last flush had several calls. If so, the next call waits for others too."""
+        """Whether the last HTTP request combined several calls. If so, the next call waits briefly to be combined too.
+        """
         self.is_closed = False
 
     def send(self, endpoint: str, call: Call) -> Exchange:
-        """Send a call now, or together with other calls at the end of this event loop iteration."""
+        """Send an API call now, or combine it with this loop iteration's other calls into one HTTP request."""
         exchange = Exchange(endpoint, call, self.loop.create_future())
         is_alone = not (self._busy or self._queued or self._connecting or self._was_shared)
         if is_alone or not self._may_share(endpoint, call):
@@ -135,7 +137,7 @@ class Pipeline:
             self.loop.call_soon_threadsafe(connect)
 
     def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
-        """Take back a connection that has finished its request or has been closed."""
+        """Return a connection to the pool after its request has finished, or forget the connection if it is closed."""
         self._busy.discard(connection)
         idle = self._idle[connection.endpoint]
         if is_reusable:
@@ -144,7 +146,7 @@ class Pipeline:
             idle.remove(connection)
 
     def stop_sharing(self, endpoint: str) -> None:
-        """Stop combining calls to this endpoint into shared requests for UNSHARED_S seconds."""
+        """Send each call to this endpoint as its own HTTP request for the next UNSHARED_S seconds."""
         self._unshared_until_s[endpoint] = self.loop.time() + UNSHARED_S
 
     def _may_share(self, endpoint: str, call: Call) -> bool:

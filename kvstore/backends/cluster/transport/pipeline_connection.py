@@ -1,4 +1,7 @@
-"""One connection of the pipeline, which writes an HTTP request and hands each call in it the matching response."""
+"""One connection of the lightweight HTTP client in pipeline.py.
+
+An HTTP request on the connection may combine several API calls. The connection gives each call its own response.
+"""
 
 from __future__ import annotations
 
@@ -38,16 +41,16 @@ class ConnectionOwner(Protocol):
     is_closed: bool
 
     def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
-        """Take back a connection that has finished its request or has been closed."""
+        """Return a connection to the pool after its request has finished, or forget the connection if it is closed."""
         ...
 
     def stop_sharing(self, endpoint: str) -> None:
-        """Stop combining calls to this endpoint into shared requests for a while."""
+        """Send each call to this endpoint as its own HTTP request for a while, instead of combining calls."""
         ...
 
 
 class Exchange:
-    """One call that was passed to the pipeline, and the future for its result."""
+    """One API call that is queued or in flight in the HTTP client, and the future for its response."""
 
     __slots__ = ("call", "connection", "endpoint", "result")
 
@@ -73,13 +76,13 @@ class Exchange:
 
 
 def resolve_all(exchanges: list[Exchange], result: ExchangeResult) -> None:
-    """Give the same result to all these exchanges."""
+    """Complete all these pending calls with the same result."""
     for exchange in exchanges:
         exchange.resolve(result)
 
 
 class PipelineConnection(asyncio.BufferedProtocol):
-    """A connection that carries one HTTP request at a time. The request may be a shared request with several calls."""
+    """A connection that carries one HTTP request at a time. That request may combine several API calls."""
 
     _transport: asyncio.Transport
 
@@ -120,7 +123,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         return NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
 
     def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
-        """Send one call as an ordinary request, or several calls as a shared request.
+        """Send one API call as an ordinary HTTP request, or combine several calls into one POST /v1/calls request.
 
         If `is_reported` is set, the response is also passed to the pipeline's `on_response` callback.
         """
@@ -139,7 +142,10 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._transport.write(encode_request(call, self._host, credentials))
 
     def report_slow(self) -> None:
-        """Wake the waiting callers with Pending.SLOW, and give each caller a new future for its result."""
+        """Tell the waiting callers that the response is slow (Pending.SLOW), so that they can check their deadlines.
+
+        Each caller gets a new future on which to continue waiting.
+        """
         self.is_slow = True
         for exchange in self._exchanges:
             if not (woken := exchange.result).done():

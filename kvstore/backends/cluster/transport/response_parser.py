@@ -112,5 +112,5 @@ class ResponseParser:
 
 def _parse_size(text: str | bytes, base: int) -> int:
     if not 0 <= (size := int(text, base)) < _UNTIL_CLOSED // 4:
-        raise ValueError("the response has an impossible length")
+        raise ValueError("the HTTP response declares a negative or impossibly large length")
     return size
