@@ -35,14 +35,14 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks
 
 CHANGE_TIMEOUT_S = 5.0
-"""The timeout for a change of a lock's register that has no client deadline, such as a lease expiry."""
+"""The timeout for a write to a lock's stored state when no client sets a deadline, such as when a lease expires."""
 RECHECK_S = 2.0
 """How often a lock with waiters is rechecked, in case it was released through another node without this node knowing.
 """
 RETRY_DELAY_S = 0.2
-"""The delay before a failed change of a lock's register is retried, for example when there is no quorum."""
+"""The delay before a failed write to a lock's stored state is retried, for example when there is no quorum."""
 SLEEP_S_MIN = 0.005
-"""The shortest sleep of a lock's task, which prevents a busy loop around the moment at which a lease expires."""
+"""The shortest sleep of a lock's background task, which prevents a busy loop just as a lease is about to expire."""
 
 Step = Callable[[], Coroutine[Any, Any, None]]
 log = structlog.get_logger()
@@ -52,25 +52,28 @@ class LockManagerCallbacks(Protocol):
     """The methods that a ManagedLock calls on its lock manager. LockManager in manager.py implements them."""
 
     async def wait_for_takeover(self, key: bytes) -> None:
-        """Wait until the lock manager has collected the existing waiters of the key's partition."""
+        """Wait until a new lock manager has learned which clients already wait for locks in the key's partition."""
 
     async def confirm(self, waiting: WaiterEntry) -> bool | None:
-        """Return whether a waiter's client is still waiting, or None if its lock proxy does not reply."""
+        """Return whether a queued client still wants the lock, or None if the client's node does not reply."""
 
     def offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
-        """Send a grant to the lock proxy of the waiter that it was made for."""
+        """Tell the node that a waiting client is connected to that the client has been granted the lock."""
 
     def on_released(self, key: bytes, state: LockState | None) -> None:
-        """Handle a release that has left the lock in `state`."""
+        """React to the release of a lock. `state` is the lock's state after the release."""
 
     def unresponsive_nodes(self) -> frozenset[int]:
-        """Return the ids of the nodes whose waiters are currently skipped."""
+        """Return the ids of the unresponsive nodes.
+
+        Clients that wait for a lock through these nodes are skipped for now.
+        """
 
     def schedule_expiry(self, key: bytes) -> None:
         """Schedule a check for the time at which the lock's next lease expires."""
 
     def on_idle(self, key: bytes) -> None:
-        """Discard the ManagedLock of a lock that has no waiters and no queued steps."""
+        """Discard the in-memory state of a lock that has no waiting clients and no queued operations."""
 
 
 class ManagedLock:
@@ -87,7 +90,7 @@ class ManagedLock:
         self.queue = LockWaitQueue()
         self._steps: deque[Step] = deque()
         self._needs_recheck = True
-        """True if the register must be checked again, even if the lock was busy when it was last seen."""
+        """True if the lock's stored state must be read again, even if the lock was held when it was last read."""
         self._observed_s = clock.monotonic_s()
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -95,25 +98,26 @@ class ManagedLock:
     # -- operations -------- -----------------------------------------------------------------------------------
 
     def add(self, waiting: WaiterEntry) -> int:
-        """Add a waiter to the lock's queue, and return its queue ticket."""
+        """Add a waiting client to the lock's queue, and return its ticket, which fixes its place in the queue."""
         ticket = self.queue.add(waiting, self._clock.monotonic_s(), self._clock.wall_ms())
         self._ensure_running()
         return ticket
 
     def request_recheck(self) -> None:
-        """Check the lock's register again soon, because another node has seen a free permit."""
+        """Read the lock's stored state again soon, because another node saw that the lock can take another holder."""
         self._needs_recheck = True
         self._wake.set()
 
     def submit(self, step: Step) -> None:
-        """Queue a step to run after all the steps that were submitted earlier for this lock."""
+        """Queue an acquire, a release or a lease expiry, to run after those that were queued earlier for this lock."""
         self._steps.append(step)
         self._ensure_running()
 
     async def acquire(self, waiting: WaiterEntry, waits: bool, timeout_s: float) -> LockStepOutcome:
-        """Grant the lock if it is free and has no waiters. Otherwise queue the request if `waits`, or return LockBusy.
+        """Grant the lock if it is free and nobody waits for it.
 
-        Must run as a submitted step. Raises RegisterError if the register cannot be changed.
+        Otherwise queue the request if `waits` is true, or else return LockBusy. Call this method only through submit(),
+        which runs the operations of a lock one at a time. Raises RegisterError if the lock's state cannot be written.
         """
         if not self.queue:
             grant = await self._lock.acquire(waiting.request, timeout_s)
@@ -123,9 +127,10 @@ class ManagedLock:
         return LockQueued(self.add(waiting)) if waits else self._busy(waiting.request)
 
     async def renew(self, token: bytes, timeout_s: float) -> LockStepOutcome:
-        """Renew the lease that belongs to `token`. Raises RegisterError if the register cannot be changed.
+        """Renew the lease of the holder with the lock token `token`.
 
-        A renewal is not submitted as a step, because a running lease must not wait behind the lock's other work.
+        A renewal is not queued with submit(), because the lease could expire while it waits behind the lock's other
+        work. Raises RegisterError if the lock's state cannot be written.
         """
         grant = await self._lock.renew(token, timeout_s)
         self._on_state_observed()
@@ -133,10 +138,10 @@ class ManagedLock:
         return LockNotHeld() if grant is None else LockGranted(grant.owner, grant.fence, grant.ttl_ms, permits)
 
     async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockStepOutcome:
-        """Release the grant that belongs to `token`, and grant the lock to the next waiter in the same change.
+        """Release the lock that the lock token `token` holds, and pass it to the next waiter in the same write.
 
-        If `only` is given, release only exactly that grant, and only if it has not been renewed since. Must run as a
-        submitted step. Raises RegisterError if the register cannot be changed.
+        If `only` is given, release only the acquisition that it identifies, and only if that lease has not been renewed
+        since. Call this method only through submit(). Raises RegisterError if the lock's state cannot be written.
         """
         next_waiter = await self._next_confirmed() if self.queue else None
         request = None if next_waiter is None else next_waiter.request
@@ -152,7 +157,10 @@ class ManagedLock:
         return LockNotHeld() if released is None else LockReleased(released.fence)
 
     async def expire(self) -> None:
-        """Remove expired grants from the register, so that all nodes see the lock as free. Must run as a step."""
+        """Remove the holders with expired leases from the lock's stored state, so that all nodes see the lock as free.
+
+        Call this method only through submit(), which runs the operations of a lock one at a time.
+        """
         try:
             await self._lock.expire(CHANGE_TIMEOUT_S)
         except RegisterError as error:
@@ -160,10 +168,11 @@ class ManagedLock:
         self._on_state_observed()
 
     async def release_undelivered(self, grant: LockGrant) -> None:
-        """Release a grant that cannot be delivered to its client. Retry until that succeeds or the lease expires.
+        """Release a lock that was granted to a client which can no longer be told so.
 
-        A grant that has been renewed in the meantime is kept: another lock manager found it, and may have delivered it.
-        Must run as a submitted step.
+        Retry until the release succeeds or the lease expires. If the lease has been renewed in the meantime, the lock
+        is kept, because another node that acts as the lock manager may have told the client. Call this method only
+        through submit().
         """
         try:
             await self.release(grant.token, CHANGE_TIMEOUT_S, grant.identity)
@@ -191,7 +200,7 @@ class ManagedLock:
             self._manager.on_idle(self._lock.key)
 
     def _may_be_available(self) -> bool:
-        """Return True if an acquire may succeed: a permit is free, a lease has expired, or the state is unknown."""
+        """Return True if the lock may be free: it can take another holder, a lease expired, or its state is unknown."""
         state = self._lock.state
         if state is None or self._needs_recheck or self._leases.expired_grants(self._lock.key):
             return True
@@ -220,7 +229,7 @@ class ManagedLock:
         return grant is not None
 
     async def _next_confirmed(self) -> WaiterEntry | None:
-        """Return the first waiter whose lock proxy confirms that it is still waiting, or None if there is none."""
+        """Return the first queued client whose node confirms that it still wants the lock, or None if there is none."""
         while (waiting := self.queue.first(self._clock.monotonic_s(), self._manager.unresponsive_nodes())) is not None:
             is_waiting = await self._manager.confirm(waiting)
             if is_waiting:
@@ -230,7 +239,7 @@ class ManagedLock:
         return None
 
     async def _wait_for_work(self) -> None:
-        """Sleep until a request for the lock arrives, a lease expires, or the register is due for a recheck."""
+        """Sleep until a request for the lock arrives, a lease expires, or it is time to read the lock's state again."""
         expiry_s = self._leases.next_expiry_s(self._lock.key)
         recheck_s = self._observed_s + RECHECK_S - self._clock.monotonic_s()  # Wake-ups do not delay a recheck.
         if recheck_s <= 0:

@@ -61,17 +61,22 @@ from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.keyspace import partition_of
 
 CONFIRM_TIMEOUT_S = 0.3
-"""How long a lock proxy has to confirm that its client is still waiting. A healthy proxy replies much sooner."""
+"""How long the lock manager waits for a node to confirm that its client still wants a lock.
+
+A healthy node replies much sooner.
+"""
 SKIP_UNRESPONSIVE_S = 1.0
-"""How long the waiters on a node are skipped after that node failed to reply to a LockConfirm request."""
+"""How long the clients that wait for a lock through a node are skipped after that node has failed to reply."""
 COLLECT_TIMEOUT_S = 0.1
-"""How long a new lock manager waits for the lock proxies to report their waiters. The wait is short because one proxy
-may be on the previous manager's stalled node. A late report affects only the order of grants, not safety.
+"""How long a new lock manager waits for the other nodes to report which of their clients are waiting for locks.
+
+The wait is short because one of those nodes may be the previous manager, which has stalled. A late report affects only
+the order in which clients get the lock, not mutual exclusion.
 """
 LEASE_CHECK_S = 0.1
 """How often the lock manager checks for expired leases and for partitions of which it is no longer the primary."""
 LISTED_WAITERS_MAX = 25
-"""The maximum number of waiters listed in a lock's status, so that a whole page of locks fits in one frame."""
+"""The maximum number of waiters listed in a lock's status, so that a page of locks fits in one network message."""
 
 ManagerRequest = LockAcquire | LockStep | RegisterWaiters | LockWithdraw | InspectLocks
 log = structlog.get_logger()
@@ -89,8 +94,7 @@ class LockManager:
         self._leases = LeaseTracker(self._context.clock)
         self._locks: dict[bytes, ManagedLock] = {}
         self._collections: dict[int, asyncio.Future[None]] = {}
-        """For each partition of which this node is the primary, a future that is done once its waiters are collected.
-        """
+        """For each partition whose locks this node manages, a future that is done once all nodes reported waiters."""
         self._unresponsive_until_s: dict[int, float] = {}
         self._expiry_heap: list[tuple[float, bytes]] = []
         """A heap of (earliest lease expiry time, lock key) pairs, with at most one entry for each lock."""
@@ -99,13 +103,16 @@ class LockManager:
         """The number of acquire, renew and release requests from lock proxies that have not been replied to yet."""
 
     def step_down(self) -> None:
-        """Stop acting as a primary because this node is shutting down. Remaining changes go to the new primaries."""
+        """Stop managing locks because this node is shutting down.
+
+        Remaining lock writes are forwarded to the new primaries.
+        """
         self._registers.has_stepped_down = True
 
     # -- requests from proxies ---------------------------------------------------------------------------------
 
     def handle(self, request: ManagerRequest, age_ms: int, respond: Respond, token: int) -> None:
-        """Handle a request from a lock proxy, and send the reply with `respond(token, reply)`, now or later.
+        """Handle a lock request that a node sends for its client, and reply with `respond(token, reply)`, now or later.
 
         `age_ms` is how long ago the request was sent. It is subtracted from the request's time budget.
         """
@@ -153,9 +160,9 @@ class LockManager:
         ]
 
     def _inspect(self, key: bytes, value: bytes) -> tuple[int, list[tuple[int, float]]]:
-        """Return a lock's queue length, and the fencing token and remaining lease in seconds of each of its grants.
+        """Return a lock's queue length, and each holder's fencing token and remaining lease in seconds.
 
-        `value` is the content of the lock's register, as another node has just read it.
+        `value` is the lock's stored state, as another node has just read it.
         """
         state = decode(value)
         self._leases.observe_reported(key, state)
@@ -177,10 +184,10 @@ class LockManager:
     # -- callbacks from each ManagedLock -- --------------------------------------------------------------------
 
     async def wait_for_takeover(self, key: bytes) -> None:
-        """Wait until the lock proxies have reported their waiters for the key's partition, or COLLECT_TIMEOUT_S passes.
+        """Wait until all nodes have reported which clients wait for locks in the key's partition, or until a timeout.
 
-        No waiters are collected if another node is the key's primary. In that case the request came here only because
-        its sender could not reach the primary.
+        This rebuilds the queues after this node has become the lock manager. Nothing is collected if another node is
+        the key's primary. In that case the request came here only because its sender could not reach the primary.
         """
         partition = partition_of(key, self._topology().partitions)
         collected = self._collections.get(partition)
@@ -210,7 +217,7 @@ class LockManager:
             transport.send(node_id, CollectWaiters(partition), on_reply)
 
     async def confirm(self, waiting: WaiterEntry) -> bool | None:
-        """Return whether a waiter's client is still waiting, or None if its lock proxy does not reply."""
+        """Return whether a queued client still wants the lock, or None if the client's node does not reply."""
         reply = await send_request(
             self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_TIMEOUT_S
         )
@@ -220,7 +227,7 @@ class LockManager:
         return None
 
     def offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
-        """Send a grant to the waiter's lock proxy. Release the grant if the client will certainly never receive it."""
+        """Tell a waiting client's node that the client has got the lock. Release it if the client can never be told."""
         offer = LockOffer(waiting.number, granted_outcome(grant, waiting.request))
         self._context.transport.send(waiting.node_id, offer, partial(self._on_offer_reply, waiting, grant))
 
@@ -238,7 +245,7 @@ class LockManager:
         lock.submit(partial(lock.release_undelivered, grant))
 
     def on_released(self, key: bytes, state: LockState | None) -> None:
-        """Tell the key's replicas about a release if another node has become the lock manager in the meantime.
+        """Tell the replicas of a lock's key that the lock was released, if another node has since become its manager.
 
         Otherwise the clients in the new manager's queue would keep waiting for a lock that is free.
         """
@@ -247,7 +254,10 @@ class LockManager:
                 self._context.transport.send(node_id, InspectLocks([(key, encode(state))]), lambda *_: None)
 
     def unresponsive_nodes(self) -> frozenset[int]:
-        """Return the ids of the nodes whose waiters are currently skipped because the node did not reply."""
+        """Return the ids of the unresponsive nodes.
+
+        Clients that wait for a lock through these nodes are skipped for now.
+        """
         if not self._unresponsive_until_s:
             return frozenset()
         now_s = self._clock.monotonic_s()
@@ -264,13 +274,16 @@ class LockManager:
             heappush(self._expiry_heap, (self._clock.monotonic_s() + expiry_s, key))
 
     def on_idle(self, key: bytes) -> None:
-        """Discard the in-memory state of a lock that has no waiters and no queued steps."""
+        """Discard the in-memory state of a lock that has no waiting clients and no queued operations."""
         self._locks.pop(key, None)
 
     # -- periodic work -- --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Expire leases, even of locks without waiters, and notice lost primary roles. Runs until it is cancelled."""
+        """Periodically expire lock leases, and forget the partitions of which this node is no longer the primary.
+
+        The leases of locks that nobody waits for expire too. This method runs until it is cancelled.
+        """
         while True:
             await asyncio.sleep(LEASE_CHECK_S)
             self._expire_leases()

@@ -54,14 +54,16 @@ from kvstore.cluster.runtime.tasks import Tasks, await_with_timer, set_result_on
 from kvstore.storage.keyspace import partition_of
 
 LEASE_USED_SHARE_MAX = 0.25
-"""If more than this fraction of a lease may have passed, the lease is renewed before the client gets the grant."""
+"""If more than this fraction of a new lock's lease may have passed, it is renewed before the client gets the lock."""
 RELEASE_TIMEOUT_S = 5.0
-"""The timeout for releasing a grant that no client received. If the release fails, the lease expires by itself."""
+"""The timeout for releasing a lock whose client never learned that it got it. If that fails, the lease just expires."""
 DELIVERED_MAX = 20_000
-"""The number of delivered grants that a lock proxy remembers, in order to recognise a grant that is offered twice."""
+"""How many recent lock acquisitions of its clients a node remembers, to notice when one is reported to it twice."""
 NUMBER_BITS = 60
-"""The size of the random first waiter number. It is large enough that two runs of a node never use the same numbers,
-and small enough that all later numbers fit in a signed 64-bit integer.
+"""The number of random bits in the first id that a node gives to a client that waits for a lock.
+
+Later ids count up from there. The size is large enough that ids never repeat after a restart, and small enough that
+they fit in a signed 64-bit integer.
 """
 
 ProxyRequest = LockConfirm | LockOffer | CollectWaiters
@@ -78,14 +80,17 @@ class LockProxy:
         self._clock = context.clock
         self._waiters: dict[int, LockWaiter] = {}
         self._delivered: OrderedDict[int, int] = OrderedDict()
-        """The fencing token of the grant that each recent waiter received, by waiter number."""
+        """The fencing token with which each recent waiting client got its lock, by waiter number."""
         self._last_number = context.random.getrandbits(NUMBER_BITS)
-        """The number of the most recent waiter. Numbering starts at random, because a lock manager may still have
-        waiters from before this node restarted, and would offer their grants to new waiters with the same numbers.
+        """The number that identifies the most recent lock waiter on this node.
+
+        Numbering starts at random, because a lock manager may still have waiters from before this node restarted. Their
+        locks would otherwise go to new waiters with the same numbers.
         """
         self._forgotten_up_to = self._last_number
-        """For waiter numbers up to this one, a missing entry in `_delivered` does not prove that no grant was
-        delivered.
+        """The highest waiter number that `_delivered` may have forgotten.
+
+        Such a waiter may or may not have got its lock.
         """
         self._announcer = WaiterAnnouncer(context, topology, self._waiters, tasks)
         self._closed_reason = ""
@@ -159,7 +164,7 @@ class LockProxy:
     async def _renew_if_stale(
         self, waiter: LockWaiter, granted: LockGranted, timeout_s: float
     ) -> AcquireOutcome | None:
-        """Renew a new grant if much of its lease may have passed, and return the outcome for the client.
+        """Renew a newly acquired lock if much of its lease may have passed, and return the outcome for the client.
 
         Return None if the lease has already expired.
         """
@@ -179,13 +184,13 @@ class LockProxy:
         return Unknown(self._topology().majority, 0, (), None)
 
     async def renew(self, key: bytes, token: bytes, timeout_s: float) -> RenewOutcome:
-        """Ask the lock manager to renew the lease that belongs to `token`."""
+        """Ask the lock manager to renew the lease of the holder with the lock token `token`."""
         outcome = await self._renew_or_release(key, token, False, timeout_s)
         assert not isinstance(outcome, LockReleased)
         return outcome
 
     async def release(self, key: bytes, token: bytes, timeout_s: float) -> ReleaseOutcome:
-        """Ask the lock manager to release the grant that belongs to `token`."""
+        """Ask the lock manager to release the lock for the holder with the lock token `token`."""
         outcome = await self._renew_or_release(key, token, True, timeout_s)
         assert not isinstance(outcome, LockGranted)
         return outcome
@@ -204,8 +209,8 @@ class LockProxy:
     def _send_acquire(self, waiter: LockWaiter, timeout_s: float) -> None:
         """Send the acquire request to the primary of the lock's key, or to the next replica if the primary is unusable.
 
-        It is safe to call this method again when a manager does not reply. A repeated request never takes a second
-        grant, and a grant that arrives too late is released.
+        It is safe to call this method again when there is no reply. A repeated request never acquires the lock twice,
+        and a lock that is granted too late is released.
         """
         key = waiter.entry.key
         deadline_s = self._clock.monotonic_s() + timeout_s
@@ -248,7 +253,10 @@ class LockProxy:
             self._release_undelivered(waiter.entry.key, waiter.entry.request.token)
 
     def _deliver(self, waiter: LockWaiter, granted: LockGranted) -> bool | None:
-        """Deliver a grant to a waiter. Return whether the client gets or got this grant, or None if that is unknown."""
+        """Give a granted lock to its waiting client.
+
+        Return whether the client gets or got it, or None if that is unknown.
+        """
         number = waiter.entry.number
         if waiter.outcome.done() or not waiter.client.is_connected:
             return self._was_delivered(number, granted)
@@ -260,9 +268,9 @@ class LockProxy:
         return True
 
     def _was_delivered(self, number: int, granted: LockGranted) -> bool | None:
-        """Return whether a client that has stopped waiting received this grant, or None if that is unknown.
+        """Return whether a client that has stopped waiting was told that it got the lock, or None if that is unknown.
 
-        False means that the client received no grant and never will.
+        False means that the client was never given the lock for this request, and never will be.
         """
         fence = self._delivered.get(number)
         if fence is not None:
@@ -281,7 +289,7 @@ class LockProxy:
     async def _renew_or_release(
         self, key: bytes, token: bytes, is_release: bool, timeout_s: float
     ) -> LockGranted | LockReleased | LockNotHeld | ReplicasUnavailable | NodeOverloaded | Unknown:
-        """Send a renewal or a release to each candidate lock manager in turn, until one replies.
+        """Send a lock renewal or release to each node that may be the lock manager in turn, until one replies.
 
         Both operations are idempotent, so the next candidate is tried even if the previous one may have applied the
         request.
@@ -308,7 +316,7 @@ class LockProxy:
         return Unknown(majority, 0, (), None) if may_be_done else ReplicasUnavailable(majority, 0, ())
 
     async def _send_step(self, node_id: int, step: LockStep, deadline_s: float) -> PeerResult:
-        """Send a renewal or release to a node. Return its reply, or NoReply at the deadline or if the node fails."""
+        """Send a lock renewal or release to a node. Return its reply, or NoReply on a timeout or if the node fails."""
         future: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
         self._context.transport.send(node_id, step, lambda _, reply: set_result_once(future, reply))
 
@@ -329,13 +337,13 @@ class LockProxy:
         return is_finishing or peer_health.is_writable(node_id, needs_space=False)
 
     def _release_undelivered(self, key: bytes, token: bytes) -> None:
-        """Release in the background any grant that `token` holds, because the client did not receive the grant."""
+        """Release a lock in the background, because the client with the lock token `token` was never told it got it."""
         self._tasks.spawn(self.release(key, token, RELEASE_TIMEOUT_S), "release an undelivered lock grant")
 
     # -- requests from managers --------------------------------------------------------------------------------
 
     def handle(self, request: ProxyRequest, respond: Respond, token: int) -> None:
-        """Reply immediately to a request from a lock manager."""
+        """Reply immediately to a lock manager's request about the clients that wait for locks on this node."""
         match request:
             case LockConfirm(number=number):
                 respond(token, LockWaiterReply(self._confirm(number)))

@@ -1,8 +1,9 @@
-"""Implements the Register interface with a cluster key that is read and written at the strong consistency level.
+"""Implements an atomic read-modify-write register as a cluster key at the strong consistency level.
 
-If this node is the key's primary, the change function runs inside its proposer, and a change takes one round trip
-(CASPaxos, section 2.2). On any other node, a change is a read followed by a conditional write, repeated until no other
-write comes in between. The function stays on this node, and only values are sent.
+An update is a function from the old value to the new one. If this node is the key's primary, the function runs inside
+the consensus round, and the update takes one round trip (CASPaxos, section 2.2). On any other node, an update is a read
+followed by a conditional write, repeated until no other write comes in between. The function stays on this node, and
+only values are sent.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from kvstore.storage.record import Record
 
 CONTENT_TYPE = "application/x-kvstore-register"
 RETRY_AFTER_S = 1.0
-"""The retry delay suggested to a client whose change kept losing to concurrent changes until its timeout."""
+"""The retry delay suggested to a client whose update of a key kept conflicting with others until it timed out."""
 _ABSENT = Condition(ConditionKind.IF_ABSENT)
 
 ProposalOutcome = ChangeOutcome | ComputeResult
@@ -60,14 +61,17 @@ class ReplicatedRegisters:
         own_id: int,
         read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
     ) -> None:
-        """Create the factory. `read` is the coordinator's function for reading a key."""
+        """Create the factory of replicated registers. `read` is the function with which this node reads a key."""
         self.context = context
         self.primary = primary
         self.read = read
         self.topology = topology
         self._own_id = own_id
         self.has_stepped_down = False
-        """True once this node is shutting down. It then forwards changes like any node that is not the primary."""
+        """True once this node is shutting down.
+
+        The node then stops acting as a primary, and forwards writes to another node.
+        """
 
     def of(self, key: bytes) -> ReplicatedRegister:
         """Return the register that is stored under `key`."""
@@ -83,7 +87,7 @@ class ReplicatedRegisters:
         return self.is_primary_among(self.topology().replicas_of(key))
 
     def is_primary_among(self, node_ids: Sequence[int]) -> bool:
-        """Return True if this node considers itself the primary of the preference list `node_ids`."""
+        """Return True if this node considers itself the primary among `node_ids`, the replicas of a key."""
         return not self.has_stepped_down and self.context.peer_health.primary_of(node_ids) == self._own_id
 
 
@@ -147,7 +151,10 @@ class ReplicatedRegister:
         raise _register_error(outcome)
 
     async def _propose(self, change: PutChange | Compute, deadline_s: float) -> ProposalOutcome:
-        """Propose a change and return its outcome. Cancelling the caller does not stop a change that was submitted."""
+        """Propose a write to the register and return its outcome.
+
+        Cancelling the caller does not stop a submitted write.
+        """
         future: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
         majority = self._registers.majority
         on_outcome = partial(set_result_once, future)
@@ -163,7 +170,7 @@ def _register_error(outcome: ProposalOutcome) -> NotChanged | MayBeChanged:
 
 
 def change_failure_of(failure: RegisterError) -> ReplicasUnavailable | NodeOverloaded | Unknown:
-    """Return the outcome to report to the client for a register change that failed or whose outcome is unknown."""
+    """Return the outcome to report to the client when a write to a lock or a vote failed or may have failed."""
     reason = failure.reason
     assert isinstance(reason, ReplicasUnavailable | NodeOverloaded | Unknown), reason
     return reason

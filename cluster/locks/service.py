@@ -45,15 +45,19 @@ from kvstore.cluster.runtime.tasks import Tasks
 INSPECT_TIMEOUT_S = 0.5
 """How long to wait for a lock manager to report waiters and remaining leases. On timeout the status omits them."""
 LIST_INSPECT_TIMEOUT_S = 1.5
-"""The longest wait for the lock managers when listing locks. It is longer than for a single lock, because an operator
-who looks for a stuck lock needs the reply of a slow manager too.
+"""The longest wait for the lock managers when listing locks.
+
+It is longer than for a single lock, because an operator who looks for a stuck lock needs the reply of a slow manager
+too.
 """
 PAGE_KEYS = 500
-"""The number of lock registers that are read in one page when listing locks."""
+"""The number of locks that are read from storage in one page when listing locks."""
 
 _Inspection = tuple[int, dict[int, float], Sequence[outcomes.WaiterStatus]]
-"""A lock manager's report on one lock: the number of waiters, the seconds left on each lease by fencing token, and the
-first waiters in the queue.
+"""A lock manager's report on one lock.
+
+The three parts are the number of waiters, the seconds left on each holder's lease (by fencing token), and the first
+waiters in the queue.
 """
 
 
@@ -81,7 +85,7 @@ class ClusterLocks:
     def handle(
         self, request: LockPeerRequest, age_ms: int, rejection_reason: str | None, respond: Respond, token: int
     ) -> None:
-        """Route a lock message from a peer, or from this node, to the lock proxy or the lock manager.
+        """Route a lock message to this node's lock manager (which grants locks) or lock proxy (which acts for clients).
 
         `rejection_reason` says why this node cannot propose changes now. If it is set, requests for the lock manager
         get an Unhealthy reply.
@@ -180,7 +184,7 @@ class ClusterLocks:
     async def _statuses(
         self, values: Sequence[tuple[bytes, bytes]], inspect_timeout_s: float
     ) -> list[outcomes.LockStatus]:
-        """Return the status of each lock, from its (key, register value) pair and the report of its lock manager."""
+        """Return the status of each lock, from its stored state and the waiters and leases that its manager reports."""
         states = {key: decode(value) if value else LockState() for key, value in values}
         by_manager: defaultdict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
         for key, value in values:
@@ -207,7 +211,10 @@ class ClusterLocks:
         }
 
     async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> VoteOutcome | outcomes.LockFailure:
-        """Propose a value for a vote. The proposal becomes the decision unless the vote is already decided."""
+        """Propose a value for a vote, a decision that is made only once.
+
+        The proposal wins unless the vote is decided.
+        """
         try:
             return await self._vote(name).propose(proposal, timeout_s)
         except RegisterError as failure:

@@ -1,8 +1,9 @@
-"""The queue of clients that wait for one lock, ordered by queue ticket. This module does no I/O.
+"""The queue of clients that wait for one lock. This module does no I/O.
 
-A waiter gets its ticket once, from the first lock manager that sees it. The ticket survives a change of manager,
-because the lock proxies report it to the new one. A waiter that its proxy has not announced for some time is dropped,
-because the client or its node is gone.
+The queue is ordered by ticket, a number that a waiter gets from the first lock manager that sees it. The ticket
+survives a failover of the manager, because the client's node reports it to the new one. That node also announces its
+waiters regularly. A waiter that has not been announced for some time is dropped, because the client or its node is
+gone.
 """
 
 from __future__ import annotations
@@ -13,10 +14,14 @@ from collections.abc import Collection, Iterator
 from kvstore.cluster.protocol.lock_messages import WaiterEntry
 
 WAITER_TIMEOUT_S = 6.0
-"""A waiter is dropped if its lock proxy has not announced it for this long, which is three announcement intervals."""
+"""A client is dropped from a lock's queue if its node has not confirmed for this long that it is still waiting.
+
+The time equals three of the intervals at which nodes announce their waiting clients.
+"""
 TICKETS_PER_MS = 1_000
-"""A queue ticket is the waiter's arrival time in Unix milliseconds multiplied by this factor, which leaves room to
-order the waiters that arrive in the same millisecond.
+"""The factor that converts a lock waiter's arrival time in Unix milliseconds to its ticket, which orders the queue.
+
+The factor leaves room to order the waiters that arrive in the same millisecond.
 """
 
 
@@ -34,9 +39,10 @@ class LockWaitQueue:
         return iter(self._entries)
 
     def add(self, waiting: WaiterEntry, now_s: float, now_ms: int) -> int:
-        """Insert a waiter at the position of its ticket, or at the end if it has no ticket yet. Return the ticket.
+        """Insert a waiter into the lock's queue, and return its ticket, the number by which the queue is sorted.
 
-        Adding a waiter that is already queued only records that it was announced again.
+        A waiter that has no ticket yet goes to the end. Adding a waiter that is already queued only restarts its
+        timeout.
         """
         waiter_id = waiting.node_id, waiting.number
         if waiter_id in self._announced_s:

@@ -28,7 +28,7 @@ from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 MANAGER_CHECK_S = 0.1
 """How often a lock proxy checks whether the lock manager that it is waiting for has changed or failed."""
 ANNOUNCE_INTERVAL_S = 2.0
-"""How often a lock proxy announces each waiter again, even if the lock manager already knows it."""
+"""How often a node tells the lock manager again about each of its waiting clients, even if the manager knows them."""
 ANNOUNCED_MAX = 1_000
 """The maximum number of waiters in one RegisterWaiters message."""
 
@@ -43,11 +43,11 @@ class LockWaiter:
         self.outcome: asyncio.Future[LockStepOutcome | None] = asyncio.get_running_loop().create_future()
         """The outcome of the request, or None if the client disconnected or its wait timed out."""
         self.confirmed_s = now_s
-        """The last time before the grant at which the client was known to be connected."""
+        """The last time at which the waiting client was known to be connected, before it was granted the lock."""
         self.manager_id = -1
         """The id of the node that has this waiter in its queue or is being told about it, or -1 if there is none."""
         self.announced_s = float("-inf")
-        """When this waiter was last sent to its lock manager."""
+        """The monotonic time at which the lock manager was last told about this waiting client."""
         self.attempts = 0
         """The number of acquire attempts so far, used to recognise replies to earlier attempts."""
 
@@ -56,7 +56,7 @@ class LockWaiter:
         set_result_once(self.outcome, outcome)
 
     def set_ticket(self, ticket: int) -> None:
-        """Remember the queue ticket that a lock manager assigned, so that a later manager keeps the waiter's place."""
+        """Remember the waiter's ticket (its place in the lock's queue), so that the place survives a failover."""
         entry = self.entry
         self.entry = WaiterEntry(entry.key, entry.node_id, entry.number, ticket, entry.request)
 
@@ -80,7 +80,10 @@ class WaiterAnnouncer:
         self._task: asyncio.Task[None] | None = None
 
     def ensure_running(self) -> None:
-        """Start the announcing task unless it is running. The task ends when there are no more waiters."""
+        """Start the task that reports waiting clients to the lock managers, unless it is running.
+
+        It ends when none waits.
+        """
         self._task = self._tasks.keep_running(self._task, self._announce, "announce lock waiters")
 
     async def _announce(self) -> None:
@@ -89,7 +92,7 @@ class WaiterAnnouncer:
             self._announce_due()
 
     def _announce_due(self) -> None:
-        """Announce each waiter whose lock manager has changed, or that was last announced ANNOUNCE_INTERVAL_S ago."""
+        """Report a waiting client to its lock manager if the manager has changed or ANNOUNCE_INTERVAL_S has passed."""
         now_s = self._clock.monotonic_s()
         topology = self._topology()
         managers: dict[bytes, int | None] = {}

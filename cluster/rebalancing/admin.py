@@ -35,17 +35,19 @@ from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.ballot import NODE_IDS_MAX
 
 CANDIDATE_TIMEOUT_S = 3.0
-"""How long a node counts as waiting to join after its last request. A waiting node asks several times in this period.
+"""How long a node still counts as waiting to join the cluster after its last join request.
+
+A waiting node repeats its request several times in this period.
 """
 DOWN_GRACE_S = 1.5
-"""How long a command waits for a silent member before treating it as down.
+"""How long a membership command waits for an unreachable member before treating it as down.
 
-A member that has just started is connected to within a second.
+The other nodes need up to a second to connect to a member that has just started.
 """
 MEASURE_TIMEOUT_S = 3.0
-"""The maximum time that a plan spends on measuring the sizes of the partitions that would move."""
+"""The maximum time spent on measuring partition sizes when the plan of a membership change is computed."""
 SAMPLE_KEYS = 10_000
-"""Measuring stops early once more than this many keys, in at least SAMPLE_PARTITIONS_MIN partitions, were counted."""
+"""Partition sizes are sampled until over this many keys were counted in at least SAMPLE_PARTITIONS_MIN partitions."""
 SAMPLE_PARTITIONS_MIN = 8
 """The minimum number of measured partitions that gives a fair estimate for the sizes of the others."""
 
@@ -90,7 +92,10 @@ class MembershipAdmin:
     # -- stage, plan, commit -----------------------------------------------------------------------------------
 
     async def stage(self, step: MembershipStep) -> ChangePlan:
-        """Add a step to the staged membership change, and return the new plan. Staging a step twice has no effect."""
+        """Add a step, such as a join or a leave, to the staged membership change, and return the new plan.
+
+        Adding the same step twice has no effect.
+        """
         topology, value = await self._update_register()
         try:
             await self._first_topology(topology, add_step(value.staged, step))
@@ -102,7 +107,7 @@ class MembershipAdmin:
         return (await self._plan(topology, value.staged))[0]
 
     async def plan(self) -> ChangePlan:
-        """Return the plan that shows what the staged steps would do."""
+        """Return a preview of the membership change that has been staged but not yet committed."""
         topology, value = await self._update_register()
         return (await self._plan(topology, value.staged))[0]
 
@@ -142,7 +147,9 @@ class MembershipAdmin:
     async def _update_register(
         self, function: Callable[[RegisterValue], RegisterValue] = lambda value: value
     ) -> tuple[Topology, RegisterValue]:
-        """Apply `function` to the topology register, and return the current topology and the register's new value.
+        """Apply `function` to the consensus register that holds the staged membership change.
+
+        Return the current topology and the register's new value.
 
         Raises ChangeRefused while a membership change is in progress.
         """
@@ -159,7 +166,7 @@ class MembershipAdmin:
                 )
 
     async def _changeable_topology(self) -> Topology:
-        """Return the current topology, after checking that this node is a member and all nodes support changes."""
+        """Return the current topology, if this node is a member and all nodes support membership changes."""
         services = self._services
 
         def older() -> list[int]:
@@ -195,7 +202,9 @@ class MembershipAdmin:
         ), first
 
     async def _first_topology(self, topology: Topology, steps: Sequence[MembershipStep]) -> Topology:
-        """Return the first topology of the change that `steps` describe. Raises InvalidChange if there is none.
+        """Return the topology with which the membership change `steps` would begin.
+
+        Raises InvalidChange if it is invalid.
 
         Waits briefly for joining nodes that have not contacted this node yet.
         """
@@ -277,9 +286,10 @@ class MembershipAdmin:
         )
 
     async def abort(self) -> ChangeProgress:
-        """Discard the staged steps, or roll back the membership change in progress.
+        """Discard a membership change that is only staged, or roll back the one in progress.
 
-        Raises ChangeRefused if the change has already switched to the new replicas, or is a forced recovery.
+        Raises ChangeRefused if the change has already switched to the new replicas, or is a forced recovery from a lost
+        majority.
         """
         is_in_progress = False
         while True:
@@ -309,7 +319,7 @@ class MembershipAdmin:
 
         Args:
             accept: True to run the recovery and accept the data loss. False only reports what would be lost.
-            loss_id: If given, the recovery runs only if the current loss still has this id.
+            loss_id: The id from an earlier preview. If given, the recovery runs only if the same data would be lost.
         """
         await poll_until(lambda: not self._down_members(self._services.topology()), DOWN_GRACE_S)
         topology = await self._changeable_topology()
@@ -342,7 +352,7 @@ class MembershipAdmin:
             return loss
         if loss_id not in (None, loss.id):
             raise ChangeRefused(
-                "Loss id out of date: the members or data that would be lost are no longer the ones that you reviewed. "
+                "Preview out of date: the recovery would lose other members or data than the ones that you reviewed. "
                 "Nothing was changed. Run `kvstore cluster recover` again to review the current loss"
             )
         self._adopt_topology(forced)

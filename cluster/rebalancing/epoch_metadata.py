@@ -1,4 +1,4 @@
-"""The node metadata that a node stores when it enters a new epoch or joins a cluster."""
+"""The metadata that a node stores when it joins a cluster or enters a new epoch (a new version of the topology)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NODE_ID = "slot"
 It is stored from the first membership change on, because a node name can then be reused by another member.
 """
 NEW_DIRECTORY_REASON = "the data directory is new, but this node was already a member before"
-"""The cause that is reported when an existing member recovers because it started with a new data directory."""
+"""The reason that is logged when an existing member has to recover its data because its data directory is new."""
 
 
 def epoch_metadata(topology: Topology, node_id: int) -> dict[str, bytes]:
@@ -28,9 +28,10 @@ def epoch_metadata(topology: Topology, node_id: int) -> dict[str, bytes]:
 def admission_metadata(topology: Topology, node_id: int) -> dict[str, bytes]:
     """Return the node metadata to store when a node that belonged to no cluster finds itself in `topology`.
 
-    Unless the node is being admitted right now, it may have voted under this node id with an earlier data directory, so
-    the metadata schedules a recovery. Unlike an initial member, it cannot rely on its peers to detect the loss: members
-    that joined while it was down have never heard of it.
+    Unless the node is joining right now, it was a member before and has lost its data directory. It may have taken part
+    in consensus under this node id, so the metadata schedules a recovery from the other replicas. Unlike a founding
+    member, the node cannot rely on its peers to detect the loss, because members that joined while it was down have
+    never heard of it.
     """
     change = topology.change
     is_new = change is not None and change.phase is ChangePhase.ADMITTING and node_id in change.joining

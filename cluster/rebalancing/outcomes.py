@@ -1,5 +1,6 @@
-"""The results and errors of membership commands. The HTTP API and the CLI need only this module and
-membership/steps.py.
+"""The results and errors of membership commands.
+
+The HTTP API and the CLI need only this module and membership/steps.py.
 
 The field names of the structs appear in JSON responses, so they must not change.
 """
@@ -31,9 +32,9 @@ class Transfer(msgspec.Struct, frozen=True):
     """The partitions that a membership change moves from one member to another. Keys and bytes may be estimates."""
 
     source: str | None
-    """The member that gives up the partitions, or None if the change adds a replica."""
+    """The member that gives up the partitions, or None if the membership change raises their number of replicas."""
     target: str | None
-    """The member that receives the partitions, or None if the change removes a replica."""
+    """The member that receives the partitions, or None if the membership change lowers their number of replicas."""
     partitions: tuple[int, ...]
     keys: int
     bytes: int
@@ -51,13 +52,19 @@ class MemberShare(msgspec.Struct, frozen=True):
 
 
 class ChangePlan(msgspec.Struct, frozen=True):
-    """What the staged membership steps would do if they were committed. The plan is recomputed for every request."""
+    """A preview of what the staged membership change would do if it were committed.
+
+    It is recomputed for every request.
+    """
 
     id: str
-    """The plan id. It changes if the steps, the epoch, or the members that would be removed while down change."""
+    """An id for this plan of a membership change, by which a commit can check that the plan is still the reviewed one.
+
+    The id depends on the staged steps, the topology epoch, and the members that would be removed while they are down.
+    """
     epoch: int
     steps: tuple[str, ...]
-    """The staged steps as they are typed, such as "join n4". The tuple is empty if nothing is staged."""
+    """The steps of the membership change as an operator types them, such as "join n4". Empty if nothing is staged."""
     n_before: int
     n_after: int
     members: tuple[MemberShare, ...] = ()
@@ -66,39 +73,42 @@ class ChangePlan(msgspec.Struct, frozen=True):
     """The number of partitions whose replica set changes."""
     keys: int = 0
     bytes: int = 0
-    """The total size of the keys and values that the change copies."""
+    """The total size of the keys and values that the membership change copies between nodes."""
     may_fail: int = 0
-    """How many more nodes, whichever they are, can fail during the change without any strong request failing."""
+    """How many more nodes, no matter which, can fail during the membership change without failing strong requests."""
     warnings: tuple[str, ...] = ()
     refusals: tuple[str, ...] = ()
-    """The reasons why the plan cannot be committed now. The tuple is empty if it can."""
+    """The reasons why the membership change cannot be committed now. The tuple is empty if it can be committed."""
 
 
 class ChangeProgress(msgspec.Struct, frozen=True):
     """The progress of the current membership change, or the result of the last one."""
 
     state: Literal["none", "admitting", "joint", "streaming", "switched", "returning", "done", "aborted"]
-    """The phase of the change. With "none", "done" or "aborted", no change is in progress."""
+    """The phase of the membership change. The values "none", "done" and "aborted" mean that none is in progress."""
     epoch: int
     change: int = 0
-    """The number of the change. It equals the change's first epoch, which is one above the epoch of its plan."""
+    """The number of the membership change, which is its first topology epoch (its plan's epoch plus one)."""
     steps: tuple[str, ...] = ()
     may_abort: bool = False
     partitions: int = 0
     partitions_done: int = 0
     share_done: float = 0.0
-    """The fraction of the moving key space that has been copied, from 0 to 1, according to the nodes that replied."""
+    """The fraction, from 0 to 1, of the moving partitions' data that the replying nodes report as copied."""
     keys_copied: int = 0
     bytes_copied: int = 0
     waits_for: tuple[str, ...] = ()
-    """Messages that say what the change is waiting for."""
+    """Messages that say what the membership change is waiting for."""
 
 
 class DataLoss(msgspec.Struct, frozen=True):
     """The members and data that a cluster gives up in a forced recovery from a lost majority."""
 
     id: str
-    """The loss id. It changes if the epoch changes, or if different members or partitions would be lost."""
+    """An id for this preview of data loss, by which a forced recovery checks that the loss is still the reviewed one.
+
+    The id changes if the topology epoch changes, or if different members or partitions would be lost.
+    """
     is_done: bool
     """True if the forced recovery was carried out, and False if this is only a preview."""
     survivors: tuple[str, ...]
@@ -109,7 +119,10 @@ class DataLoss(msgspec.Struct, frozen=True):
     partitions_lost: tuple[int, ...]
     """The partitions with no surviving replica. All of their keys, locks and votes are lost."""
     partitions_behind: tuple[int, ...]
-    """The partitions with only a minority of their replicas left. Acknowledged writes that those missed are lost."""
+    """The partitions with only a minority of their replicas left.
+
+    They lose any acknowledged write that minority missed.
+    """
     n_after: int
     warnings: tuple[str, ...]
     """Messages that explain the data loss to the operator."""

@@ -30,9 +30,12 @@ from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.record import ReplicaState
 
 LOAD_KEYS_FIRST = 8
-"""The number of keys in the first disk read of a fetch. It is small because the size of the values is still unknown."""
+"""The number of keys in the first disk read for a peer that copies a partition.
+
+The number is small because the size of the values is still unknown.
+"""
 LOAD_KEYS_MAX = 64
-"""The maximum number of keys in one disk read of a fetch, which is reached if the values are small."""
+"""The most keys in one disk read for a peer that copies a partition. Reads get this large only if values are small."""
 RETRY_S = 1.0
 """The delay before another attempt to delete a moved partition after a storage error."""
 DROPPED = "partitions_dropped"
@@ -121,8 +124,8 @@ class PartitionSource:
     async def drop_moved_partitions(self) -> None:
         """Delete all partitions that this node no longer holds, and reclaim their disk space.
 
-        Safety depends on this too. If a partition later moved back to this node, its old rows would bring back keys
-        that were deleted in the meantime.
+        The deletion is also needed for correctness. If a partition later moved back to this node, its old rows would
+        bring back keys that were deleted in the meantime.
         """
         services = self._services
         topology = self._services.topology()

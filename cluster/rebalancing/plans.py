@@ -19,7 +19,8 @@ from kvstore.storage.keyspace import partition_of
 def short_id(*values: object) -> str:
     """Return a 12-digit hexadecimal id that is a hash of the `repr` of the values.
 
-    Nodes of different releases must compute the same plan and loss ids, so callers pass only built-in types.
+    Such ids identify the plan of a membership change and the preview of a forced recovery. Nodes of different releases
+    must compute the same ids, so callers pass only built-in types.
     """
     return sha256(repr(values).encode()).hexdigest()[:12]
 

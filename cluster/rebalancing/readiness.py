@@ -10,7 +10,7 @@ from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.rebalancing_messages import ProgressReply
 
 Reports = Mapping[int, ProgressReply]
-"""The progress reports of the members that replied in the current epoch, by node id."""
+"""Each member's report on its progress in the current phase of a membership change, by node id, if it replied."""
 
 
 def transfer_fractions(topology: Topology, reports: Reports) -> list[float]:
@@ -38,7 +38,7 @@ def gaining_members(topology: Topology, change: MembershipChange) -> set[int]:
 
 
 def blockers(topology: Topology, reports: Reports) -> Iterator[str]:
-    """Yield a message for each thing that blocks the next phase of the change, apart from unfinished transfers."""
+    """Describe each obstacle to the next phase of a membership change, except unfinished partition copies."""
     change = topology.change
     if change is None:
         return
@@ -84,7 +84,7 @@ def _not_ready_reason(topology: Topology, report: ProgressReply, reports: Report
 
 
 def is_drained(topology: Topology, reports: Reports) -> bool:
-    """Return True if the next epoch can start without disturbing any running request.
+    """Return True if a membership change can enter its next phase without disturbing any running request.
 
     This check only avoids failed requests. Safety does not depend on it.
     """

@@ -1,7 +1,8 @@
-"""Runs this node's work in a membership change, and drives the whole change if this node is the first healthy voter.
+"""Runs this node's work in a membership change. One node also drives the change from phase to phase.
 
-The node that drives a change keeps no state. It asks all members for their progress, and proposes the next epoch when
-nothing blocks it. If that node dies, the next voter takes over, and two nodes that drive at once do no harm.
+The driver is the first healthy node among the members that vote on the change, and it keeps no state. It asks all
+members for their progress, and proposes the next phase when nothing blocks it. If the driver dies, the next of those
+members takes over. Two nodes that drive at once do no harm.
 """
 
 from __future__ import annotations
@@ -33,9 +34,15 @@ IDLE_POLL_S = 0.5
 REPLY_TIMEOUT_S = 2.0
 """How long the rebalancer waits for a member's progress report."""
 THROTTLE_SHARERS_MAX = 3
-"""The maximum number of nodes that split one rebalancing rate limit. More nodes mostly work on other replica sets."""
+"""The rebalancing rate limit is divided among the nodes that copy data, but among at most this many.
+
+Any further nodes mostly copy from other replicas, so they do not add to the same load.
+"""
 DRAIN_TIMEOUT_S = 5.0
-"""How long a membership change waits for the requests of the previous epoch. It equals the default request timeout."""
+"""How long a membership change waits for requests that began in its previous phase to finish.
+
+The time equals the default request timeout.
+"""
 
 
 class Rebalancer:
@@ -65,13 +72,16 @@ class Rebalancer:
         self._stream_task: asyncio.Task[None] | None = None
         self._cleanup_task: asyncio.Task[None] | None = None
         self._displaced_when_streamed: set[tuple[bytes, int]] | None = None
-        """The key and version of each displaced write that this node held when all partitions had been copied."""
+        """The displaced writes that this node held when all partitions had been copied, as (key, version) pairs.
+
+        A displaced write is a weak write that the replica has set aside until it can be proposed again.
+        """
         self._epoch_started_s = self._now_s()
 
     # -- this node's work in a change --------------------------------------------------------------------------
 
     def on_new_topology(self) -> None:
-        """Cancel the rebalancing work of the previous epoch, and start the work of the current one."""
+        """Cancel the rebalancing work for the previous topology, and start the work for the new one."""
         services = self._services
         change = self._services.topology().change
         if self._stream_task is not None:
@@ -110,7 +120,11 @@ class Rebalancer:
         )
 
     def handle_progress_request(self, request: ProgressRequest, respond: Respond, token: int) -> None:
-        """Reply with this node's progress in the change, once its epoch and its displaced writes are on disk."""
+        """Reply with this node's progress in a membership change, once everything that the reply reports is on disk.
+
+        That includes the topology epoch, and the weak writes that were set aside to be proposed again (displaced
+        writes).
+        """
         services = self._services
         topology = self._services.topology()
 
@@ -145,10 +159,11 @@ class Rebalancer:
         )
 
     def _count_pending_writes(self, topology: Topology, request: ProgressRequest) -> int:
-        """Return the number of writes that this node must deliver before it can leave the cluster.
+        """Return the number of writes that this node must deliver to other nodes before it can leave the cluster.
 
-        Under load there are always some displaced writes. So the switch to the new replicas waits only for the writes
-        that may exist on no other node.
+        These are mainly hints and displaced writes (weak writes that were set aside to be proposed again). Under load
+        there are always some. So the switch to the new replicas waits only for the writes that may exist on no other
+        node.
         """
         if topology.is_ending:
             return len(self._hints) + len(self._displaced_writes) + len(self._services.context.deadlines)
@@ -163,7 +178,10 @@ class Rebalancer:
     # -- driving the change ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Advance membership changes and restore this node's lost topology votes as needed, until cancelled."""
+        """Advance membership changes from phase to phase, until cancelled.
+
+        After this node has lost state, the loop also recovers the node's consensus votes on the next topology.
+        """
         services = self._services
         register = self._register
         was_undecided = False

@@ -63,15 +63,15 @@ from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import ReplicaState
 
 STREAMED = "streamed"
-"""The node metadata key under which this node's StreamCheckpoint is stored."""
+"""The node metadata key that stores how far this node has got with copying partitions, as a StreamCheckpoint."""
 LISTED_PER_STEP = 4
 """The number of rows that can be listed for about the cost of copying one row."""
 COPY_BYTES = 1 << 20
-"""The maximum number of bytes that one step of a partition transfer requests from the source replica."""
+"""The maximum number of bytes that a node which copies a partition requests from the source replica at a time."""
 CONCURRENT_ROUNDS = 8
-"""The maximum number of differing keys that a partition transfer resolves at the same time."""
+"""The most keys for which a partition transfer runs consensus rounds at once, because the replicas differ."""
 REPLY_TIMEOUT_S = 5.0
-"""The timeout of each request and proposal of a partition transfer."""
+"""The timeout for each request to a replica, and for each consensus round, while a partition is being copied."""
 RETRY_S = 0.25
 """The delay before blocked partition transfers are tried again."""
 Reply = TypeVar("Reply")
@@ -136,7 +136,10 @@ class PartitionStream:
             await asyncio.sleep(RETRY_S)
 
     def _is_responsible(self, partition: int) -> bool:
-        """Return True if this node runs a partition's transfer. A receiving node does, so that values are sent once."""
+        """Return True if this node is the one that copies a moving partition.
+
+        The copy is run by a node that receives the partition, so that each value crosses the network only once.
+        """
         old, new = self._topology.replica_sets[partition]
         gaining = [node_id for node_id in new if node_id not in old]
         streaming = gaining[partition % len(gaining)] if gaining else self._peer_health.primary_of(new)
@@ -229,7 +232,11 @@ class PartitionStream:
         return _decode_states(fetched.states)
 
     async def _resolve(self, losing: list[int], key: bytes) -> None:
-        """Run a consensus round for a key, after re-proposing any weak write that the `losing` replicas hold."""
+        """Make the replicas agree on a key through a consensus round.
+
+        `losing` lists the replicas that give up the partition. Any weak write that they hold is proposed again first,
+        so that it is not lost.
+        """
         for reply in (await self._require_replies(losing, ReadRecord(key, value=True), RecordReply)).values():
             if reply.record is not None and reply.record.weak:
                 await self._propose(key, Merge(reply.record))

@@ -1,7 +1,8 @@
 """Limits the rate of rebalancing to the configured bandwidth, and slows it further while clients send requests.
 
-The time that a step spends waiting counts towards the pause after it. Otherwise a busy cluster would stall the very
-membership change that would relieve it.
+Rebalancing works in small batches of rows, called steps, and pauses after each. The time that a step spends waiting for
+other nodes is subtracted from its pause. Otherwise a busy cluster would stall the very membership change that would
+relieve it.
 """
 
 from __future__ import annotations
@@ -18,18 +19,21 @@ BUSY_ROWS_PER_S = 2_400
 This rate uses about a quarter of a core. It is scaled up if the configured bandwidth is above BYTES_PER_S.
 """
 STEP_ROWS = 1_000
-"""The maximum number of rows in one rebalancing step, which is used while no clients are active."""
-BUSY_STEP_ROWS = 32
-"""The usual number of rows in one rebalancing step while clients are active.
+"""The maximum number of rows that rebalancing handles in one batch.
 
-A step blocks the event loops and disks of the nodes involved. One of this size takes about as long as a write.
+Batches are this large while no client is active.
+"""
+BUSY_STEP_ROWS = 32
+"""The usual number of rows that rebalancing handles in one batch while clients are active.
+
+A batch blocks the event loops and disks of the nodes involved. A batch of this size takes about as long as one write.
 """
 BUSY_S = 1.0
-"""How long after the last client request a node still counts as busy."""
+"""How long after the last client request a node keeps rebalancing at the reduced rate."""
 
 
 class Throttle:
-    """Sets the size of each rebalancing step on this node, and the pause after it."""
+    """Sets the number of rows in each batch that this node handles during rebalancing, and the pause after it."""
 
     def __init__(self, clock: Clock, bytes_per_s: int) -> None:
         self._now_s = clock.monotonic_s
@@ -41,7 +45,10 @@ class Throttle:
         self._step_started_s = self._now_s()
         self._step_duration_s = 0.0
         self.share = 1.0
-        """This node's fraction of BUSY_ROWS_PER_S. It is below 1 if other nodes copy or drop rows at the same time."""
+        """This node's fraction of the row rate that rebalancing may use.
+
+        It is below 1 if other nodes move rows at the same time.
+        """
 
     @property
     def _rows_per_s(self) -> float:
@@ -55,16 +62,16 @@ class Throttle:
         return self._now_s() < self._busy_until_s
 
     def begin_step(self) -> int:
-        """Start a rebalancing step, and return the maximum number of rows that it may handle.
+        """Start one batch of rebalancing work, and return the maximum number of rows that it may handle.
 
-        If recent steps were slow, the step may be larger, because requests then hardly notice the extra delay.
+        If recent batches were slow, this one may be larger, because client requests then hardly notice the extra delay.
         """
         self._step_started_s = self._now_s()
         rows = max(BUSY_STEP_ROWS, int(self._step_duration_s * self._rows_per_s / 2)) if self._is_busy else STEP_ROWS
         return min(rows, STEP_ROWS)
 
     async def end_step(self, rows: int, size_bytes: int = 0) -> None:
-        """Finish a rebalancing step that handled `rows` and `size_bytes`, and sleep as long as the limits require."""
+        """Finish a batch of rebalancing work of `rows` and `size_bytes`, and sleep as the rate limits require."""
         took_s = self._now_s() - self._step_started_s
         self._step_duration_s = min(took_s, 1.5 * self._step_duration_s + 0.001)  # limits the effect of one slow step
         due_s = max(size_bytes / self.bytes_per_s, rows / self._rows_per_s if self._is_busy else 0)

@@ -1,11 +1,11 @@
-"""The consensus register in which the voters of each epoch choose the next topology.
+"""The consensus register in which the members choose the cluster's next topology.
 
-Each epoch has its own register, which uses the same acceptor and proposer as ordinary keys. The register holds the
-staged steps until a next topology is chosen, and never changes after that. So if two commits race, or the final switch
-races with an abort, exactly one wins. A member that knows the next epoch stops voting in the old one, and tells the
-sender about the new topology instead.
+Each epoch (version of the topology) has its own register, which uses the same Paxos code as ordinary keys. The register
+holds the staged membership change until a next topology is chosen, and never changes after that. So if an operator's
+commit races with another commit, or the switch to the new replicas races with an abort, exactly one wins. A member that
+knows the next epoch stops voting in the old one, and replies with the new topology instead.
 
-A member that has lost state has also lost its votes in this register. It recovers them from the other voters before it
+A member that has lost state has also lost its votes in this register. It recovers them from the other members before it
 votes again.
 """
 
@@ -44,15 +44,18 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 
 VOTES = "next_topology"
-"""The node metadata key for this member's votes on the next topology: the epoch, and the acceptor state for it."""
+"""The node metadata key that stores what this member has promised and accepted in the consensus on the next topology.
+
+The value also holds the epoch that this state belongs to.
+"""
 VOTES_LOST = "next_topology_forgotten"
-"""The node metadata key whose value is non-empty while this member has to recover its votes on the next topology."""
+"""The node metadata key that is non-empty while this member must recover its lost Paxos state for the next topology."""
 PROPOSAL_TIMEOUT_S = 4.0
-"""The timeout for updating the topology register."""
+"""The timeout for a consensus round on the cluster's next topology or on a staged membership change."""
 
 
 class RegisterValue(msgspec.Struct, frozen=True):
-    """The value of an epoch's topology register: the staged steps, or the next topology once it is chosen.
+    """The value on which the members run consensus: a staged membership change, or the next topology once it is chosen.
 
     The field names are stored and sent between nodes, so they must not change.
     """
@@ -63,7 +66,7 @@ class RegisterValue(msgspec.Struct, frozen=True):
 
 
 class EpochEnded(Exception):
-    """This node switched to a later epoch during an operation, through its own proposal or another node's."""
+    """Raised when the topology changes during an operation, through this node's proposal or another node's."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -75,7 +78,10 @@ class TopologyRegister:
     """Acts as this member's acceptor and proposer for the register in which the next topology is chosen."""
 
     def __init__(self, services: NodeServices, adopt_topology: Callable[[Topology], None]) -> None:
-        """Load this member's stored votes. `adopt_topology` is called with each topology that is found to be chosen."""
+        """Load this member's stored Paxos state for the next topology.
+
+        `adopt_topology` is called with each chosen topology.
+        """
         self._services = services
         self._adopt_topology = adopt_topology
         self._acceptor = Acceptor()
@@ -95,7 +101,7 @@ class TopologyRegister:
 
     @property
     def state(self) -> ReplicaState:
-        """Return what this member has promised and accepted in the topology register of the current epoch."""
+        """Return what this member has promised and accepted in the consensus on the next topology."""
         return self._state if self._epoch == self._services.topology().epoch else ReplicaState()
 
     @property
@@ -104,7 +110,7 @@ class TopologyRegister:
         return _value_of(self.state.record).following is not None
 
     def handle(self, message: TopologyRequest, respond: Respond, token: int) -> None:
-        """Handle a read, prepare or accept for the topology register, and reply once the result is on disk."""
+        """Handle a Paxos read, prepare or accept for the next topology, and reply once the result is on disk."""
         request = message.request
         commits = self._services.commits
         reply: PeerReply
@@ -141,7 +147,9 @@ class TopologyRegister:
     async def update(
         self, topology: Topology, function: Callable[[RegisterValue], RegisterValue] = lambda current: current
     ) -> RegisterValue:
-        """Apply `function` to the register of `topology`'s epoch, and return the value that a majority has accepted.
+        """Update the staged membership change or the next topology by consensus, and return the accepted value.
+
+        The update applies `function` to the register that belongs to the epoch of `topology`.
 
         `function` may be applied more than once. Without a function, this is a linearizable read.
 
@@ -182,7 +190,7 @@ class TopologyRegister:
         )
 
     def apply_update(self, current: RegisterValue, function: Callable[[RegisterValue], RegisterValue]) -> RegisterValue:
-        """Return the register value after an update. A value that already holds the next topology never changes."""
+        """Return `function(current)`, or `current` itself if it already holds the next topology."""
         return current if current.following is not None else function(current)
 
     def _on_chosen(self, record: Record | None) -> RegisterValue:
@@ -219,21 +227,21 @@ class TopologyRegister:
         return outcome.result()
 
     def on_new_topology(self) -> None:
-        """Expire the running proposals, because they belong to the register of an epoch that has ended."""
+        """Make the running proposals for the next topology time out, because the topology has since changed."""
         for run in self._context.deadlines:
             run.deadline_s = self._context.clock.monotonic_s()
 
     # -- recovering lost votes ---------------------------------------------------------------------------------
 
     def mark_votes_lost(self) -> None:
-        """Stop voting on the next topology until the votes are recovered, because this node has lost state."""
+        """Stop voting on the next topology, because this node has lost state and must first recover its votes."""
         self.has_lost_votes = True
         self._services.commits.set_metadata(VOTES_LOST, b"yes")
 
     async def recover_votes(self, ballot_upper_bound: Callable[[], int]) -> None:
-        """Try once to recover this member's votes, with a consensus round among the other voters. Raises EpochEnded.
+        """Try once to recover how this member has voted on the next topology, by consensus among the others.
 
-        recovery/rounds.py recovers ordinary keys in the same way.
+        Raises EpochEnded if the topology changes. recovery/rounds.py recovers ordinary keys in the same way.
         """
         topology = self._services.topology()
         own = self._services.node_id

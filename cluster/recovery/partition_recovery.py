@@ -48,7 +48,7 @@ log = structlog.get_logger()
 
 
 class _RecoveryBlocked(Exception):
-    """A partition's recovery cannot continue right now. The message completes a sentence that starts with "Waiting"."""
+    """A partition's recovery cannot continue right now. The message says what the recovery is waiting for."""
 
 
 @dataclass(slots=True)
@@ -58,13 +58,13 @@ class RecoveryProgress:
     partitions: int = 0
     partitions_done: int = 0
     partitions_lost: int = 0
-    """The number of partitions that have no other replica. Whatever this node lost of them is gone permanently."""
+    """The number of partitions that cannot be recovered because they have no other replica. Their lost data is gone."""
     keys_fetched: int = 0
     """The number of keys that were copied because the other replicas agreed on them."""
     keys_settled: int = 0
     """The number of keys that needed a consensus round because the other replicas differed."""
     keys_kept: int = 0
-    """The number of keys that only this node held, and that it kept."""
+    """The number of keys that the recovering node kept although no other replica has them."""
     keys_dropped: int = 0
     """The number of keys that this node removed because the other replicas had deleted and purged them."""
 
@@ -73,7 +73,10 @@ class PartitionRecovery:
     """Restores all partitions of this node after state loss, and keeps the node out of service until then."""
 
     def __init__(self, services: NodeServices, rounds: RecoveryRounds, on_done: Callable[[], None]) -> None:
-        """Set up recovery. `on_done` is called after all partitions are restored and the RECOVERING flag is cleared."""
+        """Set up recovery.
+
+        `on_done` is called once all partitions are restored and the node no longer counts as recovering.
+        """
         self._rounds = rounds
         self._on_done = on_done
         self._engine = services.engine
@@ -117,8 +120,8 @@ class PartitionRecovery:
     def note_peer_ballot(self, node_id: int, ballot: int, sent_s: float) -> None:
         """Record the highest ballot that a peer knows of, from its reply to a heartbeat that was sent at `sent_s`.
 
-        Only the first reply to a heartbeat sent after the recovery began is kept. It covers every ballot that this node
-        can have promised or accepted.
+        A recovery needs a ballot above all that this node promised or accepted before it lost its state. The first
+        reply to a heartbeat sent after the recovery began is enough for that, so only that reply is kept.
         """
         if self._is_running and sent_s >= self._started_s:
             self._peer_ballots.setdefault(node_id, ballot)
@@ -226,7 +229,7 @@ class PartitionRecovery:
         await self._commits.wait(self._partitions.raise_promise(partition, ballot))
 
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
-        """Return the recovery ballot, which is above every ballot that this replica can have replied to.
+        """Return a ballot for the recovery that is higher than any this replica can have promised or accepted before.
 
         Raises _RecoveryBlocked until enough other replicas have reported the highest ballot that they know of.
         """
@@ -265,7 +268,10 @@ class PartitionRecovery:
     async def _recover_page(
         self, partition: int, sources: list[int], watermark: int, ballot: int, after: RowPosition | None
     ) -> RowPosition | None:
-        """Recover the next page of keys after position `after`. Return where the page ends, or None after the last."""
+        """Recover the next page of a partition's keys, after the scan position `after`.
+
+        Return the position at which the page ends, or None if it was the last page.
+        """
         request = Inventory(partition, after, PAGE_ROWS)
         replies = await asyncio.gather(*(self._rounds.send(node_id, request) for node_id in sources))
         pages = [reply for reply in replies if isinstance(reply, InventoryReply)]
@@ -294,7 +300,7 @@ class PartitionRecovery:
         return end
 
     async def _own_rows(self, partition: int, after: RowPosition | None, end: RowPosition | None) -> list[RowSummary]:
-        """Return this replica's rows after position `after`, up to at least `end`."""
+        """Return this replica's rows of a partition, from the scan position `after` up to at least `end`."""
         await self._commits.wait(self._commits.ticket)
         first, stop = self._trees.partition_bounds(partition)
         rows: list[RowSummary] = []
@@ -306,7 +312,10 @@ class PartitionRecovery:
             after = position_of(page.rows[-1])
 
     async def _fetch(self, key: bytes, ballot: int, sources: list[int]) -> Record | None:
-        """Fetch the key's record with the given ballot from any source. Return None if no source returns it."""
+        """Fetch the key's record with the given ballot from one of the replicas in `sources`.
+
+        Return None if none has it.
+        """
         first = hash(ballot) % len(sources)
         for node_id in sources[first:] + sources[:first]:
             reply = await self._rounds.send(node_id, ReadRecord(key, value=True))

@@ -29,7 +29,7 @@ class RecordIdentity(NamedTuple):
     fences: int = 0
     """The digest of the key's fencing tokens, as in RowSummary."""
     requests: int = 0
-    """The digest of the record's request log, as in RowSummary."""
+    """The digest of the record's request log (the ids of recent writes, kept to detect retries), as in RowSummary."""
 
 
 _ABSENT = RecordIdentity(NONE)
@@ -40,18 +40,27 @@ class RecoveryPlan:
     """The actions that a recovering replica must take for one page of keys."""
 
     to_fetch: dict[bytes, int] = field(default_factory=dict)
-    """The keys to copy, each with the ballot that all sources hold. The local record is missing, older or incomplete.
+    """The keys to copy from the other replicas, because the local record is missing, older or incomplete.
+
+    Each key maps to the ballot of the record on which those replicas agree.
     """
     to_resolve: list[bytes] = field(default_factory=list)
-    """The keys on which the sources differ, and which therefore need a consensus round."""
+    """The keys on which the other replicas differ, and which therefore need a consensus round."""
     to_drop: list[bytes] = field(default_factory=list)
-    """The keys that only this replica holds and that are below the GC watermark, so they were deleted and purged."""
+    """The keys to remove from the recovering replica, because the others deleted them and purged the tombstones.
+
+    Only this replica holds these keys, and their records are no newer than the GC watermark, the ballot up to which
+    tombstones were purged.
+    """
     to_keep: list[bytes] = field(default_factory=list)
-    """The keys that only this replica holds, above the GC watermark. They were validly accepted, though not chosen."""
+    """The keys that only the recovering replica holds, and that are too new to have been deleted and purged elsewhere.
+
+    The replica keeps these records. It accepted them validly, although they never reached a majority.
+    """
 
 
 def common_end(pages: Iterable[InventoryReply | ListPartitionReply]) -> RowPosition | None:
-    """Return the position up to which all the replicas' pages are complete, or None if no replica has more rows."""
+    """Return the scan position that every replica's page of rows has reached, or None if no replica has more rows."""
     return min((position_of(page.rows[-1]) for page in pages if not page.complete and page.rows), default=None)
 
 
@@ -79,7 +88,10 @@ def plan_recovery(
 
 
 def record_identities(rows: Sequence[RowSummary], end: RowPosition | None) -> dict[bytes, RecordIdentity]:
-    """Return the identity of each record up to position `end`, by key. Skip rows that hold only a promise."""
+    """Return, by key, the ballot and digests by which each row's record is compared with other replicas.
+
+    Rows after the scan position `end` are skipped, and so are rows that hold only a Paxos promise and no record.
+    """
     return {
         row.key: RecordIdentity(row.ballot, row.fences, row.requests)
         for row in rows

@@ -136,7 +136,10 @@ class Quarantine:
         self._on_state_lost(f"{reason}; {advice}")
 
     def _is_being_rewritten(self, key: bytes) -> bool:
-        """Return True if a corrupt key is being overwritten now. If that fails, the next scrub finds the key again."""
+        """Return True if a corrupt key is being overwritten now.
+
+        If that write fails, the next background check for corruption finds the key again.
+        """
         is_recovering = self._trees.partition_of(key) in self._health.recovering
         return is_recovering or key in self._in_progress or self._states.is_being_written(key)
 
@@ -176,7 +179,7 @@ class Quarantine:
 
 
 def mark_database_corrupt(engine: StorageEngine, reason: str) -> bool:
-    """Mark the database as corrupt, so that the next start sets it aside. Return False if marking fails."""
+    """Mark the database as corrupt, so that the node's next start moves it aside. Return False if marking fails."""
     try:
         engine.mark_corrupt(reason)
     except OSError as error:

@@ -26,22 +26,26 @@ from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of
 from kvstore.storage.record import Record
 
 BALLOT_JITTER_MS_MAX = 250
-"""The limit of the random jump that a copied data directory adds to its ballots.
+"""The most milliseconds by which a node that starts on a copied data directory randomly advances its ballots.
 
-It is well within the allowed clock offset, and still leaves a very large number of distinct ballots.
+The jump keeps the copy from reusing ballots of the original. The limit is well within the allowed clock offset, and
+still leaves a very large number of distinct ballots.
 """
 ROUND_TIMEOUT_S = 5.0
-"""The timeout of one recovery round for a key. The caller retries a round that times out."""
+"""The timeout of one consensus round that recovers a key. The caller retries a round that times out."""
 REPLY_TIMEOUT_S = 10.0
 """The timeout of one recovery request to a replica. The caller retries a request that times out."""
 
 
 class ResolvedKey(NamedTuple):
-    """The record that the other replicas chose for a key, in a round that left this replica out."""
+    """The record that the other replicas agreed on for a key, in a consensus round without the recovering replica."""
 
     record: Record | None
     promised: int
-    """The highest ballot of the round, which this replica must store as its own promise for the key."""
+    """The highest ballot of the consensus round that recovered a key.
+
+    The recovering replica stores it as its promise.
+    """
 
 
 class RecoveryRounds:
@@ -77,10 +81,14 @@ class RecoveryRounds:
     def ballot_upper_bound(self, margin: bool = True) -> int:
         """Return a ballot that is at least as high as every ballot that any node has issued so far.
 
-        The result is the higher of two bounds. The first is this node's clock plus twice the allowed offset, because
-        this clock may be behind and another ahead. The second is the highest ballot that this node or a peer knows of,
-        because ballots run ahead of the clocks after a restart or after a clock was wrong. With `margin`, twice the
-        offset is added to the second bound too, to cover nodes that have not reported.
+        Ballots are based on wall clock time, so the result is the higher of two bounds.
+
+        The first bound is this node's clock plus twice the allowed clock offset, because this clock may be behind and
+        another ahead.
+
+        The second bound is the highest ballot that this node or a peer knows of, because ballots run ahead of the
+        clocks after a restart or after a clock was wrong. With `margin`, twice the offset is added to this bound too,
+        to cover nodes that have not reported.
         """
         ahead_ms = 2 * self._offset_ms
         now_ms = self._context.ballots.now_ms()
@@ -101,10 +109,10 @@ class RecoveryRounds:
         ballots.absorb(ballot_of(max(ballots.now_ms(), self._highest_known_ms) + RESERVE_MS, 0, 0))
 
     def randomize_ballots(self) -> None:
-        """Advance the ballot clock by a random amount, so that a copied data directory does not reuse ballots.
+        """Advance this node's ballots by a random amount, so that a copied data directory does not reuse ballots.
 
-        A node on a copy coordinates weak writes before it knows whether the copy is stale, and an earlier run may have
-        issued ballots from the same stored clock ceiling.
+        The original directory and its copy would otherwise resume from the same stored ballot. The node cannot wait
+        until it knows whether the copy is stale, because it coordinates weak writes before then.
         """
         ballots = self._context.ballots
         randrange = self._context.random.randrange

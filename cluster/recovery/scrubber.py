@@ -16,7 +16,7 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.storage.engine import CorruptRow, StorageEngine, StorageError
 
 STEP_ROWS = 250
-"""The number of rows that the scrubber checks in one step."""
+"""The number of rows that the background check for corruption reads in one batch."""
 ROWS_PER_S = 5_000
 """The maximum number of rows that the scrubber checks per second, which keeps it from slowing down requests."""
 log = structlog.get_logger()

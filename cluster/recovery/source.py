@@ -18,7 +18,7 @@ log = structlog.get_logger()
 
 
 class RecoverySource:
-    """Gives a recovering peer the promises and the row listings that it needs to restore a partition.
+    """Helps a peer that has lost state to restore a partition, by giving it a Paxos promise and a list of rows.
 
     The source first promises a ballot for a whole partition, which acts as a prepare for all of its keys. Then it lists
     the rows that it holds. Each reply is sent only after the state that it describes is on disk.

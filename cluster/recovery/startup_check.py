@@ -20,10 +20,10 @@ from kvstore.cluster.protocol.heartbeat_messages import RememberedState
 
 NO_FLAGS = HealthFlag(0)
 UNVERIFIED_FROM = "unverified_from"
-"""The node metadata key for the commit sequence at which an unverified run started. It is empty once a run is verified.
+"""The node metadata key for the node's commit count at startup, kept until peers confirm that it has lost no state.
 
-Without it, the commits that an out-of-date node makes while it waits for its peers could raise its sequence above the
-one that the peers have seen, and hide the loss.
+The value is empty after that confirmation. Without it, an out-of-date node could hide its loss: the commits that it
+makes while it waits for its peers could raise its count above the one that the peers have seen.
 """
 DIRECTORY_IDENTITY = "place"
 """The node metadata key for the data directory's identity: its disk and creation time, which no copy shares.
@@ -46,14 +46,21 @@ class StateIntegrity(Enum):
 
 
 class HistoryQuality(IntEnum):
-    """How far a peer's record of another member's commit sequence can be trusted."""
+    """How reliably a peer remembers the number of disk commits that another member has made.
+
+    A member detects that its data directory is out of date by comparing its own number with the remembered one.
+    """
 
     UNRELIABLE = 0
-    """The peer's own data directory was copied or moved, or the peer runs an older release that reports no quality."""
+    """The peer's memory of another member's commit count cannot be trusted.
+
+    Either the peer's own data directory was copied or moved, or the peer runs an older release that does not say how
+    reliable its memory is.
+    """
     EXACT = 1
-    """The peer has the latest commit sequence that it received from the member."""
+    """The peer remembers the latest count of disk commits that the member reported to it."""
     LOWER_BOUND = 2
-    """The peer has restarted since it last heard from the member, so it may have forgotten a higher commit sequence."""
+    """The peer has restarted since it last heard from the member, so the commit count it remembers may be too low."""
 
 
 class StartupCheck:
@@ -72,14 +79,14 @@ class StartupCheck:
         initial_sequence: int,
         replica_sets: Callable[[], Iterable[Collection[int]]] | None = None,
     ) -> None:
-        """Start the check in the UNVERIFIED state.
+        """Start the check for lost state. The node counts as unverified until enough peers have replied.
 
         Args:
             own_id: The id of this node.
             members: Returns the node ids of all members.
             name_of: Returns the name of the node with a given id.
             incarnation: The random id that the data directory got when it was created.
-            initial_sequence: The commit sequence of the data directory when it was opened.
+            initial_sequence: The number of disk commits in the data directory when it was opened.
             replica_sets: Returns the replica sets that contain this node. Pass it only if the data directory was copied
                 or moved since the last run. A lost write may be known only to the other nodes of one majority, so a
                 node from every such majority must then reply.
@@ -106,7 +113,7 @@ class StartupCheck:
         is_history_durable: bool = True,
         history_quality: int = HistoryQuality.UNRELIABLE,
     ) -> StateIntegrity:
-        """Record a peer's history of this node, and return the resulting integrity of this node's state.
+        """Record what a peer remembers of this node (its history), and return whether this node's state is intact.
 
         A recovering peer has lost its history too, so its reply normally does not count. An unverified peer may be out
         of date itself, so its report of a loss counts only once that peer is verified. Otherwise an old data directory
@@ -151,7 +158,7 @@ class StartupCheck:
         return self.integrity
 
     def _distrust_unconfirmed_copy(self) -> None:
-        """Treat a copied data directory as out of date if a peer has restarted and cannot confirm that it is current.
+        """Treat a copied data directory as out of date if a restarted peer cannot confirm that the copy is current.
 
         The copy is still trusted if the other members are too few to form a majority without this node, or if their
         data directories were copied too.
@@ -195,14 +202,14 @@ class StartupCheck:
             self.reason = reason
 
     def mark_recovered(self) -> None:
-        """Record that recovery has finished. The peers' history from before the recovery no longer indicates a loss."""
+        """Record that recovery has finished, so that peers' memory of this node's old data no longer signals a loss."""
         self.integrity = StateIntegrity.INTACT
         self.reason = ""
         self._is_recovered = True
 
     @property
     def waiting_message(self) -> str:
-        """Return the message that tells operators which peers an unverified node is waiting for."""
+        """Return the message that tells operators which peers must still confirm that this node has lost no state."""
         members = sorted(self._members())
         silent = [self._name_of(node_id) for node_id in members if node_id not in self._replied | {self._own_id}]
         if self._replica_sets is not None:
@@ -218,7 +225,7 @@ class StartupCheck:
         )
 
     def _loss_reason(self, node_id: int, remembered: RememberedState | None) -> str | None:
-        """Return how a peer's history shows that this node has lost state, or None if it shows no loss."""
+        """Return why a peer's memory of this node shows that this node has lost state, or None if it shows no loss."""
         if remembered is None:
             return None
         name = self._name_of(node_id)

@@ -1,4 +1,6 @@
-"""Detects state loss on this node, starts its recovery, and keeps the history by which peers detect their own losses.
+"""Detects that this node has lost state, starts its recovery, and helps peers to detect their own losses.
+
+For that, each node keeps a *history* of each peer: the id of the peer's data directory and its count of disk commits.
 
 StateLossDetector connects the history of the peers (membership/peer_history.py), the startup check, the recovery of
 whole partitions, the scrubber, the quarantine of single keys, and the source that serves recovering peers.
@@ -49,7 +51,7 @@ from kvstore.cluster.recovery.startup_check import (
 )
 
 PERSIST_CHECK_S = 1.0
-"""The interval at which a node checks whether its peer history has changed enough to be written to disk."""
+"""How often a node checks whether to save what it remembers about its peers' data directories and commit counts."""
 _BOOT_BITS = 63
 log = structlog.get_logger()
 
@@ -100,7 +102,10 @@ class StateLossDetector:
             initial_sequence = min(initial_sequence, int(stored))
         commits.set_metadata(UNVERIFIED_FROM, str(initial_sequence).encode())
         self._unverified_from: int | None = initial_sequence
-        """The commit sequence at startup. It becomes None once the verification is on disk or a recovery starts."""
+        """The node's count of disk commits at startup, which it reports until peers confirm that it lost no state.
+
+        The value becomes None once that confirmation is on disk or a recovery starts.
+        """
         self.startup_check = StartupCheck(
             services.node_id,
             lambda: {*topology().voters, services.node_id},
@@ -169,7 +174,7 @@ class StateLossDetector:
         return history
 
     def history_quality(self, heartbeat: Heartbeat) -> HistoryQuality:
-        """Return how reliable this node's history of the heartbeat's sender is."""
+        """Return how reliably this node remembers the commit count of the peer that sent the heartbeat."""
         if self.startup_check.is_copied:
             return HistoryQuality.UNRELIABLE
         return (
@@ -179,15 +184,19 @@ class StateLossDetector:
         )
 
     def is_history_durable(self, node_id: int) -> bool:
-        """Return True if a peer's history is on disk, so that even after a crash this node notices a new directory."""
+        """Return True if what this node remembers about a peer is on disk.
+
+        Even after a crash, this node then notices if the peer comes back with a new data directory.
+        """
         return node_id in self._durable_peers
 
     def on_heartbeat_reply(self, node_id: int, reply: HeartbeatReply, sent_s: float, boot_id: int) -> None:
-        """Pass a peer's heartbeat reply to the startup check and to any running recovery.
+        """Pass a peer's heartbeat reply to the check for lost state, and to any running recovery.
 
-        `sent_s` is the monotonic time at which the heartbeat was sent, and `boot_id` is this node's boot id at that
-        time. If the boot id has changed since, only the reply's ballot is used. A heartbeat from before a recovery can
-        arrive late, and its reply would then report the current run as another process that has replaced this node.
+        `sent_s` is the monotonic time at which the heartbeat was sent. `boot_id` is the id that this node had then,
+        which changes with every start and every recovery. If the id has changed since, only the reply's ballot is used.
+        Otherwise a late reply from before a recovery would mistake the recovered node for another process that has
+        replaced it.
         """
         self.rounds.note_peer_ballot(node_id, reply.ballot)
         if boot_id != self.boot_id:
@@ -206,12 +215,18 @@ class StateLossDetector:
         )
 
     def commit_position(self) -> tuple[int, int]:
-        """Return this node's boot id and commit sequence, which every frame of replies carries."""
+        """Return this node's boot id (random for each start) and its count of disk commits.
+
+        Every network frame of replies carries both, so that peers can later tell whether this node has lost state.
+        """
         return self.boot_id, self.reported_sequence
 
     @property
     def reported_sequence(self) -> int:
-        """Return the commit sequence to report to peers. It never exceeds the one that a restart would begin with."""
+        """Return the count of disk commits to report to peers.
+
+        The result never exceeds the count that this node would have after a restart, which would look like lost state.
+        """
         return self._engine.commit_sequence if self._unverified_from is None else self._unverified_from
 
     # -- state transitions -------------------------------------------------------------------------------------
@@ -222,7 +237,7 @@ class StateLossDetector:
         self._begin_recovery()
 
     def on_new_topology(self, replica_sets_changed: bool) -> None:
-        """Re-evaluate the startup check for a new topology, and restart a running recovery if its replicas changed."""
+        """For a new topology, repeat the check for lost state, and restart any recovery if its replicas changed."""
         if replica_sets_changed and self._health.flags & HealthFlag.RECOVERING:
             self.recovery.begin(self.startup_check.reason)
         self._apply_integrity(self.startup_check.evaluate())
@@ -266,14 +281,14 @@ class StateLossDetector:
         self._on_changed()
 
     def _on_recovered(self) -> None:
-        """Finish a recovery by taking a new boot id, so that peers treat this node as newly started."""
+        """End a recovery with a new boot id (random for each start), so that peers see this node as restarted."""
         self.boot_id = self._new_boot_id()
         self._store_directory_identity()
         self.startup_check.mark_recovered()
         self._on_changed()
 
     def _store_directory_identity(self) -> None:
-        """Store the data directory's identity, so that a verified or recovered copy stops counting as a copy."""
+        """Store the data directory's disk and creation time, so that a verified copy stops counting as a copy."""
         identities = self._engine.metadata.get(DIRECTORY_IDENTITY, b"").split()
         if self._directory_identity and identities[:1] != [self._directory_identity]:
             self._commits.set_metadata(DIRECTORY_IDENTITY, b" ".join([self._directory_identity, *identities[:1]]))

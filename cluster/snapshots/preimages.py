@@ -29,20 +29,22 @@ from kvstore.storage.engine import StorageError
 from kvstore.storage.record import Record
 
 PAUSE_S_MAX = 2.0
-"""The longest time for which commits stay paused, in case the node that takes the snapshot fails before it resumes
-them.
-"""
+"""The longest time that a replica pauses disk commits for a snapshot, in case the node taking the snapshot fails."""
 IDLE_S_MAX = 90.0
 """A replica drops a snapshot that has not been read for this long."""
 SNAPSHOTS_MAX = 8
 """The maximum number of snapshots on a replica. A new snapshot replaces the least recently used one."""
 MEMORY_BYTES_MAX = 16 << 20
-"""The memory limit for one snapshot's preimages. Beyond this size they are moved to an anonymous temporary file."""
+"""The memory limit for the old records that a replica saves for one snapshot when keys are overwritten.
+
+Beyond this size, the records are moved to an anonymous temporary file.
+"""
 PAGE_KEYS = 2_000
 """The maximum number of keys in one page of a snapshot."""
 SNAPSHOT_GONE = Unhealthy("it does not have the snapshot")
-"""The reply of a replica that does not have the requested snapshot. Peers, including older releases, compare the text,
-so it must not change.
+"""The reply of a replica that does not have the requested snapshot.
+
+Peers, including older releases, compare the text, so it must not change.
 """
 
 _decode = msgpack.Decoder(Record).decode
@@ -53,13 +55,16 @@ class PreimageStore:
 
     def __init__(self, data_directory: str | None, generation: object, now_s: float) -> None:
         self.generation = generation
-        """The snapshot is valid while SnapshotPreimages._generation() returns this value. None marks it as invalid."""
+        """A marker of the replica's state when the snapshot was taken, or None if the snapshot is invalid.
+
+        The snapshot stays valid only while SnapshotPreimages._generation() returns this same value.
+        """
         self.used_s = now_s
         """When the snapshot was created or last used."""
         self.resumed = asyncio.Event()
         self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=data_directory)  # noqa: SIM115 - see close()
         self._locations: dict[bytes, tuple[int, int] | None] = {}
-        """The (offset, size) of each changed key's preimage in the file, or None if the key had no record."""
+        """For each key changed since the snapshot, the (offset, size) of its saved record, or None if it had none."""
         self._end = 0
 
     def save(self, key: bytes, before: Record | None) -> None:
@@ -118,9 +123,10 @@ class SnapshotPreimages:
         """
 
     def oldest(self, partition: int) -> int | None:
-        """Return the oldest version that tombstone GC must keep: NONE while any snapshot is open, or else None.
+        """Return the oldest version that tombstone GC must keep for snapshots, or None if no snapshot is open.
 
-        A snapshot finds its keys by scanning the current rows, so no row may be purged while a snapshot is open.
+        A snapshot finds its keys by scanning the current rows, so no row may be purged while one is open. The result is
+        then NONE, the lowest possible version.
         """
         return NONE if self._stores else None
 
@@ -148,7 +154,7 @@ class SnapshotPreimages:
             spawn(self._serve(store, request, respond, token), "serve a snapshot request")
 
     def _pause(self, name: str, respond: Respond, token: int) -> None:
-        """Start a snapshot by pausing commits, unless another snapshot has them paused.
+        """Start a snapshot by pausing this node's disk commits, unless another snapshot has them paused.
 
         Two concurrent pauses could deadlock, each waiting for the other on a different member.
         """
@@ -162,9 +168,7 @@ class SnapshotPreimages:
         self._services.tasks.spawn(self._hold_snapshot(name, store, respond, token), "keep a snapshot")
 
     async def _hold_snapshot(self, name: str, store: PreimageStore, respond: Respond, token: int) -> None:
-        """Pause commits until they are resumed, and then keep the snapshot until it is dropped or has been idle too
-        long.
-        """
+        """Pause disk commits until told to resume, then keep the snapshot until it is dropped or idle for too long."""
 
         async def pause() -> None:
             if name not in self._stores:
@@ -200,7 +204,10 @@ class SnapshotPreimages:
         respond(token, reply)
 
     async def _resume_reply(self) -> SnapshotAck:
-        """Return the reply to ResumeCommits, with the cluster's number of values extrapolated from one partition."""
+        """Return the reply to ResumeCommits.
+
+        It estimates the number of values in the cluster from the size of one partition.
+        """
         services = self._services
         sample = next(filter(services.holds_partition, range(services.trees.partitions)), 0)
         values, _ = await services.engine.estimate_size(*services.trees.partition_bounds(sample))
@@ -215,7 +222,10 @@ class SnapshotPreimages:
         return store.page_of(current) if isinstance(current, ScanReply) else current
 
     def _generation(self) -> object:
-        """Return a value that changes whenever rebalancing or recovery may change rows without saving preimages."""
+        """Return a value that changes whenever rebalancing or recovery may have changed rows.
+
+        Those changes do not save the old records for open snapshots, so they invalidate the snapshots.
+        """
         return self._services.topology().epoch, self._services.replica.restorer.changes
 
     def _drop(self, name: str) -> None:

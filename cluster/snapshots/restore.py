@@ -39,17 +39,17 @@ from kvstore.storage.record import NonNegativeInt64
 LOCK_PREFIX = state.lock_key("")
 VOTE_PREFIX = vote_key("")
 ENTRIES_MAX = 1_000
-"""The maximum number of entries in one part of a restore."""
+"""The maximum number of backup entries in one request of a restore."""
 REGISTERS_AT_ONCE = 32
 """The number of locks and votes that are restored concurrently."""
 STEP_TIMEOUT_S = 10.0
 """The timeout for each read or write that a restore makes in the cluster."""
 STRAGGLERS_S = 3.0
-"""How long a restore waits for the remaining replicas after a majority has stored a part."""
+"""How long a restore waits for the remaining replicas after a majority has stored a batch of backup entries."""
 MARKER_RETRY_S = 0.2
-"""The delay between attempts to read the restore marker at startup."""
+"""The delay between attempts at startup to read the restore marker, the key that tracks an unfinished restore."""
 MARKER_POLL_S = 1.0
-"""How often the restore marker is read while a restore is unfinished."""
+"""How often a node checks whether an unfinished restore has ended, by reading the key that tracks it."""
 EXCLUSIVE_MS = 60_000
 """For this long after a restore has begun, no other backup may be restored, even if the cluster is still empty."""
 _ALREADY_FINISHED = "Restore already finished: another command has restored all of this backup in the meantime"
@@ -168,11 +168,14 @@ class BackupRestorer:
         return marker
 
     async def _announce(self) -> None:
-        """Send the restore status to all live members, so that they act on it before the client gets its response."""
+        """Tell all live members that a restore has begun or ended, before the client gets its response."""
         await self._send_heartbeats(self._context.clock.monotonic_s() + STEP_TIMEOUT_S)
 
     async def _begin(self, part: RestorePart, before: RestoreMarker) -> RestoreMarker:
-        """Check that the cluster is empty, and store the marker of a new restore. Return the stored marker."""
+        """Check that the cluster is empty, and store the marker that says that a restore has begun.
+
+        Return that marker.
+        """
         now_ms = self._context.ballots.now_ms()
         majority = self._registers.majority
         # Released locks count as data too: nodes remember the fencing tokens that this cluster granted, and would keep
@@ -198,7 +201,10 @@ class BackupRestorer:
         return await self._swap_marker(before, RestoreMarker(part.backup, fence, began_ms, False))
 
     async def _swap_marker(self, before: RestoreMarker, after: RestoreMarker) -> RestoreMarker:
-        """Change the restore marker from `before` to `after` by compare-and-set. Raises if another backup owns it."""
+        """Change the marker that tracks a restore from `before` to `after`, by compare-and-set.
+
+        Raises SnapshotError if the marker belongs to the restore of another backup.
+        """
 
         def swap(value: bytes | None, _: int) -> bytes | None:
             return msgpack.encode(after) if RestoreMarker.decode(value) == before else None
@@ -210,9 +216,10 @@ class BackupRestorer:
         return marker
 
     async def _restore_locks_and_votes(self, entries: Sequence[SnapshotEntry], fence: int) -> None:
-        """Restore the votes in `entries`, and raise the fencing token of each lock that they mention to `fence`.
+        """Restore the votes (write-once decisions) and the locks in a batch of backup entries.
 
-        A lock that was granted or a vote that was decided in this cluster since the restore began is left unchanged.
+        Each lock that the entries mention is restored as free, with its fencing token raised to `fence`. A lock that
+        was granted or a vote that was decided in this cluster since the restore began is left unchanged.
         """
 
         def free_lock(value: bytes | None, _: int) -> bytes | None:
@@ -232,7 +239,10 @@ class BackupRestorer:
         await for_each_concurrently([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
 
     async def _write_entries(self, entries: Sequence[SnapshotEntry], ballots: range, fence: int) -> None:
-        """Write application keys to their replicas with accepts and no prepare phase, as an unconditional put does."""
+        """Write a backup's user keys to their replicas.
+
+        Like an unconditional put, this skips the Paxos prepare phase.
+        """
         await self._services.ballots_durable()
         context = self._context
         topology = self._services.topology()

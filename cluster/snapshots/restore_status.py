@@ -28,10 +28,10 @@ class RestoreStatus:
     def __init__(self, services: NodeServices) -> None:
         self._commits = services.commits
         self.state = int(services.engine.metadata.get(RESTORE_STATE, b"0"))
-        """Twice the start time of the most recent restore, minus one while the restore is unfinished; 0 if there was
-        none.
+        """One number that encodes when the latest restore began and whether it has finished, or 0 if there was none.
 
-        The number only grows, so the higher of two states is the newer one.
+        The number is twice the start time, minus one while the restore is unfinished. It only grows, so the higher of
+        two states is the newer one.
         """
         self.is_unfinished = bool(self.state % 2)
 
@@ -41,11 +41,11 @@ class RestoreStatus:
         return (self.state + 1) // 2
 
     def observe(self, marker: RestoreMarker) -> None:
-        """Update the status from a restore marker that was read from its register or written to it."""
+        """Update this node's restore status from the marker, the replicated key that tracks an unfinished restore."""
         self.merge(2 * marker.began_ms - (not marker.is_done))
 
     def merge(self, state: int) -> None:
-        """Adopt a restore state if it is newer. It reaches the disk no later than any record accepted afterwards."""
+        """Adopt another report of the restore's state if it is newer. It is on disk no later than any later write."""
         if state <= self.state:
             return
         was_unfinished = self.is_unfinished

@@ -33,10 +33,14 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 PAUSED_STRAGGLERS_S = 0.25
-"""How long to wait for the remaining members once a quorum has paused. The time is short because writes are blocked."""
+"""How long a snapshot waits for the remaining members once a quorum has paused its writes.
+
+The time is short because client writes are blocked meanwhile.
+"""
 STRAGGLERS_S = 2.0
-"""How long to wait for the remaining members once a quorum has replied, when writes are not blocked. A slow member may
-have weak writes that no other member has.
+"""How long a snapshot waits for the remaining members once a quorum has replied, while writes are not blocked.
+
+The wait is worthwhile because a slow member may have weak writes that no other member has.
 """
 REPLY_TIMEOUT_S = 15.0
 """The timeout for the members' replies to ResumeCommits and ReadSnapshot."""

@@ -1,8 +1,10 @@
-"""Checks that the intents of a transaction are still in place, without a proposal and without a disk write.
+"""Checks that a transaction's intents (the provisional records that lock its keys) have not been overwritten.
 
-This is the fast case of a strong read: an intent is in place if a majority of its replicas still holds the ballot under
-which it was chosen. This node reads its own replica, and the other replicas are asked with digest reads, which all keys
-and all transactions of one event loop iteration share.
+The check needs no consensus round and no disk write. As in the fast case of a strong read, an intent is in place if a
+majority of its replicas still holds the ballot under which it was chosen.
+
+This node reads its own replica, and asks the other replicas with digest reads, which transfer no values. All the checks
+of one event loop iteration share those requests.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from kvstore.storage.record import Record
 
 
 class IntentChecker:
-    """Checks with digest reads that the intents of this node's transactions are still in place."""
+    """Checks that this node's transactions still hold the locks on their keys, without transferring their values."""
 
     def __init__(self, services: NodeServices) -> None:
         self._services = services
@@ -42,7 +44,10 @@ class IntentChecker:
         return await check.result
 
     def _replicas_to_ask(self, key: bytes, outcome: ReadBackResult, topology: Topology) -> list[int] | None:
-        """Return enough peers that acknowledged an intent to complete a majority, or None if there are too few."""
+        """Return the peers to ask whether a transaction's lock on `key` is intact, or None if there are too few.
+
+        The peers are among those that acknowledged the lock, and form a majority together with this node's own copy.
+        """
         own_id = self._services.node_id
         replicas = topology.replicas_of(key)
         votes = topology.votes_of(key)
@@ -59,7 +64,10 @@ class IntentChecker:
 
 
 class _PendingCheck:
-    """Counts the replies for one transaction. It implements digest_reads.PendingRead."""
+    """Counts the replicas that confirm that a transaction's keys are still locked.
+
+    Implements digest_reads.PendingRead.
+    """
 
     def __init__(self, replies: int, deadline_s: float) -> None:
         self.deadline_s = deadline_s
@@ -67,11 +75,11 @@ class _PendingCheck:
         self._missing = replies
 
     def agreed(self, record: Record | None, other: int) -> None:
-        """Count a replica that still holds the intent, and report success once all queried replicas have agreed."""
+        """Count a replica that still holds the transaction's lock, and succeed once all queried replicas agree."""
         self._missing -= 1
         if not self._missing:
             set_result_once(self.result, True)
 
     def start(self) -> None:
-        """End the check, because a replica holds another ballot or did not reply in time."""
+        """Fail the check that a transaction's keys are still locked, because a replica differs or timed out."""
         set_result_once(self.result, False)

@@ -19,13 +19,14 @@ class TxnIdempotencyKey(Struct, frozen=True):
     name: bytes
     """The caller's identity combined with the idempotency key that the caller sent. It is the same in every retry."""
     fingerprint: bytes
-    """The legacy fingerprint of the request, which older releases compare."""
+    """A hash of the request in the format with which older releases tell a retry from a different request."""
     is_unique: bool = False
-    """True if the name is never used for a request on other keys. The idempotency record can then be stored on the same
-    replicas as the request's first key.
+    """True if this idempotency key is never used for a request on other keys.
+
+    The stored result of the request can then live on the same replicas as the request's first key.
     """
     versioned_fingerprint: bytes = b""
-    """The fingerprint of only what the caller sent, which does not depend on a node's settings."""
+    """A hash that tells a retry from a different request. It covers only what the caller sent, and no node settings."""
 
     def record_key(self, first_key: bytes, partitions: int) -> bytes:
         """Return the key of the request's idempotency record. `first_key` is the lowest key in the request."""
@@ -41,7 +42,7 @@ def in_partition_of(key: bytes, record_key: bytes, partitions: int) -> bytes:
 class TransactionRequest(Struct, frozen=True):
     """A list of operations to apply atomically. Operations on the same key are applied in list order.
 
-    A single write without an idempotency key needs no intent, and takes one round.
+    A single write without an idempotency key does not lock its key, and takes one consensus round.
     """
 
     operations: Sequence[tuple[bytes, AtomicOperation]]
@@ -50,11 +51,12 @@ class TransactionRequest(Struct, frozen=True):
     timeout_s: float
     idempotency_key: TxnIdempotencyKey | None = None
     record_keys: list[bytes] = []
-    """The keys of the transaction records that the request used. They are added during execution, for request tracing.
-    """
+    """The internal keys under which the transaction's outcome was stored. They are collected for request tracing."""
     rejection: OperationFailed | None = None
-    """Set if the transaction exceeds a size limit, so that no key may be locked. With an idempotency key, the rejection
-    is stored as the outcome, unless an earlier request with that key has an outcome. Then that outcome is returned.
+    """The failure to report if the transaction exceeds a size limit, in which case no key may be locked.
+
+    With an idempotency key, this failure is stored as the request's outcome. If an earlier request with the same key
+    already has an outcome, that outcome is returned instead.
     """
 
     @property
@@ -74,10 +76,11 @@ class TxnCompleted(Struct, frozen=True):
 
 
 class TxnKeyReused(Struct, frozen=True):
-    """Reports that the idempotency key is stored with a different legacy fingerprint. This attempt wrote nothing.
+    """Reports that an idempotency key seems to have been used for a different request. This attempt wrote nothing.
 
-    The request can still be a true retry that was first sent to a node with other settings. The HTTP layer decides
-    that.
+    Only the request hash in the format of older releases was compared, and that hash depends on node settings. The
+    request can therefore still be a true retry that was first sent to a node with other settings. The HTTP layer
+    decides that.
     """
 
     stored_outcome: TxnOutcome

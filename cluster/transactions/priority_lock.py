@@ -15,24 +15,35 @@ from enum import Enum, auto
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 
 PRIORITY_LOCK_KEY = REGISTER_PREFIX + b"precedence"
-"""The internal key that an attempt locks to get priority. All releases must use this same key."""
+"""The internal key of the cluster-wide priority lock, whose holder wins conflicts with other transactions.
+
+All releases must use this same key.
+"""
 IN_ORDER_KEYS_MAX = 12
-"""The largest transaction that locks its keys one by one. With more keys, that takes longer than waiting for the
-priority lock, even though unrelated transactions share that lock.
+"""The most keys that a transaction locks one by one after a conflict.
+
+A larger transaction takes the cluster-wide priority lock instead, whose holder may wait for all its keys at once. That
+is faster, even though unrelated transactions share that lock.
 """
 IN_ORDER_TRIES = 3
-"""A multi-key transaction uses the priority lock after this many failed attempts to lock its keys one by one."""
+"""How often a multi-key transaction tries to lock its keys one by one before it takes the priority lock.
+
+The holder of that cluster-wide lock wins conflicts with other transactions.
+"""
 
 
 class LockStrategy(Enum):
     """The way in which a transaction attempt locks its keys."""
 
     AT_ONCE = auto()
-    """Request all keys in one round. An attempt with several keys fails instead of waiting for a locked key."""
+    """Lock all of a transaction's keys in parallel.
+
+    With several keys, fail instead of waiting for a key that is locked.
+    """
     IN_ORDER = auto()
     """Lock the keys one by one in byte order, and wait for each key that is locked."""
     WITH_PRIORITY = auto()
-    """Take the priority lock first, then request all keys in one round and wait for those that are locked."""
+    """Take the cluster-wide lock that gives one transaction priority, then wait for all its keys in parallel."""
 
 
 class LockStrategyChooser:
@@ -52,9 +63,9 @@ class LockStrategyChooser:
 
     @contextmanager
     def mark_contested(self, keys: Set[bytes]) -> Iterator[None]:
-        """Mark `keys` as contested while an attempt needs the priority lock for them.
+        """Mark `keys` as contested while a transaction waits for or holds the cluster-wide priority lock to get them.
 
-        Other large transactions on these keys then skip the AT_ONCE strategy, which would fail.
+        Other large transactions on these keys then skip their optimistic first attempt (AT_ONCE), which would fail.
         """
         self._contested.append(keys)
         try:

@@ -59,8 +59,9 @@ from kvstore.cluster.transactions.write_batcher import (
 from kvstore.storage.record import is_intent
 
 LOCKING_SHARE = 0.8
-"""The fraction of a request's timeout that may be spent on locking. The rest is kept for the commit, so that the
-request does not end with an unknown outcome.
+"""The fraction of a transaction's timeout that may be spent on locking its keys.
+
+The rest is kept for the commit, so that the request does not end with an unknown outcome.
 """
 COORDINATOR_TIMEOUT_S = 0.5
 """A transaction that blocks a key is aborted if its coordinator does not confirm within this time that it is running.
@@ -68,13 +69,13 @@ COORDINATOR_TIMEOUT_S = 0.5
 HELD_S_MAX = 5.0
 """A transaction is aborted once it has kept other requests waiting for a key for this long."""
 RESOLVE_TIMEOUT_S = 2.0
-"""The timeout for background steps, such as resolving an intent or letting a transaction record expire."""
+"""The timeout for a transaction's background cleanup, such as unlocking a key or letting its stored outcome expire."""
 RETRY_DELAY_S = 0.02
-"""The delay before a commit is proposed again, and the upper limit of the random delay between two attempts."""
+"""The delay before a transaction's commit is retried, and the longest random delay before a retry after a conflict."""
 PROTOCOL_WAIT_S = 0.5
 """How long a request waits for live members to report their protocol versions, for example just after startup."""
 EXPIRY_BATCH_S = 0.1
-"""Finished transactions are collected for this long, so that one round sets the expiry of all their records."""
+"""How long finished transactions are collected, so that the TTLs of their stored outcomes are set in one batch."""
 SWEEP_EVERY_S = 600.0
 """How often a node scans its transaction records for committed transactions that were never finished."""
 SWEEP_ROWS = 500
@@ -82,7 +83,7 @@ SWEEP_ROWS = 500
 
 
 class TransactionService:
-    """Coordinates the transactions sent to this node, and resolves the intents that other coordinators left behind."""
+    """Coordinates the transactions sent to this node, and unlocks the keys that failed coordinators left locked."""
 
     def __init__(self, services: NodeServices, coordinator: Coordinator, intent_waiters: IntentWaitQueues) -> None:
         self._services = services
@@ -90,13 +91,13 @@ class TransactionService:
         self._coordinator = coordinator
         self._now_s = services.context.clock.monotonic_s
         self._running: set[int] = set()
-        """The ids of the attempts that this node is currently coordinating."""
+        """The ids of the transaction attempts that this node is currently coordinating."""
         self._expiry_steps: list[tuple[bytes, TransactionStep]] = []
         self._batcher = IdempotentWriteBatcher(services.tasks, self._run_batch)
         self._strategies = LockStrategyChooser()
         self._checker = IntentChecker(services)
         self.resolved = 0
-        """The number of intents that this node has resolved on behalf of their coordinators."""
+        """The number of keys that this node has unlocked for transactions that their coordinators did not finish."""
         intent_waiters.subscribe_slow_intents(self._check_slow_intent)
 
     # -- client requests ----- ---------------------------------------------------------------------------------
@@ -143,9 +144,10 @@ class TransactionService:
         return None
 
     def older_members(self, protocol: int = TRANSACTION_PROTOCOL) -> list[int]:
-        """Return the ids of the members that report a version below `protocol`, or are alive and have reported none.
+        """Return the ids of the members whose protocol version is below `protocol`, or unknown although they are up.
 
-        With the default protocol, these are the members that could return an intent to a client as if it were a value.
+        By default these are the members too old for transactions. They could mistake the provisional record that locks
+        a key (an intent) for a value, and return it to a client.
         """
         protocols = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
@@ -170,7 +172,10 @@ class TransactionService:
         return outcome
 
     async def _run_batch(self, batch: Sequence[PendingTransaction]) -> Sequence[TransactionOutcome | None]:
-        """Run idempotent writes to one key as one transaction. Return None for each write that must run alone."""
+        """Run several writes to one key, each with an idempotency key, as one transaction, and return their outcomes.
+
+        The outcome is None for a write that was not applied and must be run on its own.
+        """
         if len(batch) == 1:
             return [await self._run_with_retries(batch[0])]
         first = min(batch, key=lambda pending: pending.deadline_s)
@@ -204,9 +209,10 @@ class TransactionService:
         return BUSY
 
     def _can_use_priority(self, request: TransactionRequest) -> bool:
-        """Return True if the priority lock is reachable and all members support it.
+        """Return True if the lock that gives one transaction priority is reachable and all members support it.
 
-        A primary that runs an older release would not make other attempts yield, which could cause a deadlock.
+        A primary that runs an older release would not make other transactions yield to the holder, which could cause a
+        deadlock.
         """
         return (
             not self.older_members(PRIORITY_LOCK_PROTOCOL) and self._check_replicas(request, PRIORITY_LOCK_KEY) is None
@@ -264,9 +270,10 @@ class TransactionService:
             self._allow_expiry(txn.attempt)
 
     async def _run_with_priority(self, txn: transaction.Transaction, lock_deadline_s: float) -> TransactionOutcome:
-        """Wait for the priority lock until `lock_deadline_s`, run the attempt, and release the priority lock.
+        """Run a transaction attempt while holding the cluster-wide lock that gives it priority over other transactions.
 
-        The priority lock is an ordinary intent, so it is recovered from a failed coordinator like any locked key.
+        The wait for that lock ends at `lock_deadline_s`. The lock is an ordinary locked key, so it is freed in the
+        usual way if its coordinator fails.
         """
         outcome = await self._submit(PRIORITY_LOCK_KEY, WriteIntent(txn.attempt, (), waits=True), 0, lock_deadline_s)
         if isinstance(outcome, NodeOverloaded):
@@ -277,7 +284,10 @@ class TransactionService:
         return result
 
     def _record_key_of(self, request: TransactionRequest) -> bytes:
-        """Return the key of the request's transaction record. The key is random if there is no idempotency key."""
+        """Return the internal key that stores a transaction's outcome.
+
+        It is random if the request has no idempotency key.
+        """
         first_key = min(key for key, _ in request.operations)
         partitions = self._services.topology().partitions
         if request.idempotency_key is not None:
@@ -289,10 +299,10 @@ class TransactionService:
     def _check_replicas(
         self, request: TransactionRequest, record_key: bytes
     ) -> ReplicasUnavailable | NoDiskSpace | None:
-        """Return a failure if the transaction record or any key has too few writable replicas, or else None.
+        """Return a failure if any key of a transaction, or the key for its outcome, has too few writable replicas.
 
-        This check runs before locking, because an intent whose transaction cannot be decided blocks its key for all
-        clients.
+        Otherwise return None. This check runs before locking, because a transaction that can neither commit nor abort
+        would block its keys for all clients.
         """
         topology = self._services.topology()
         writable = self._context.peer_health.writable
@@ -309,9 +319,9 @@ class TransactionService:
     async def _propose(
         self, steps: Sequence[tuple[bytes, Change]], deadline_s: float, lock_deadline_s: float = 0, needed: int = 0
     ) -> list[ChangeOutcome]:
-        """Propose all steps concurrently, and return their outcomes in the same order.
+        """Propose a transaction's internal writes (lock, commit or unlock) concurrently. Return the outcomes in order.
 
-        A CommitOrAbort step is retried until it is chosen or the deadline passes, because the transaction's outcome is
+        A CommitOrAbort write is retried until it is chosen or the deadline passes, because the transaction's outcome is
         unknown until then.
         """
 
@@ -341,7 +351,10 @@ class TransactionService:
         return future
 
     def _allow_expiry(self, attempt: TxnAttempt) -> None:
-        """Let the transaction record of a finished attempt expire. The changes are proposed in batches."""
+        """Let the stored outcome of a finished transaction expire.
+
+        These updates are collected and written in batches.
+        """
 
         async def propose_batch() -> None:
             await asyncio.sleep(EXPIRY_BATCH_S)
@@ -360,8 +373,10 @@ class TransactionService:
         respond(token, TxnRunningReply(request.number in self._running))
 
     def _check_slow_intent(self, queue: IntentWaitQueue, attempt: TxnAttempt) -> None:
-        """Resolve an intent that blocks a key, unless its coordinator is still running it and HELD_S_MAX has not
-        passed.
+        """Check on a transaction that has kept a key locked for a while, and unlock the key if necessary.
+
+        The key stays locked only if the coordinator is still running the transaction, and other requests have waited
+        for less than HELD_S_MAX.
         """
 
         async def check() -> None:
@@ -380,7 +395,7 @@ class TransactionService:
         self._services.tasks.spawn(check(), "check a slow intent")
 
     async def _is_running(self, attempt: TxnAttempt) -> bool:
-        """Return True if the attempt's coordinator confirms in time that the attempt is still running."""
+        """Return True if a transaction's coordinator confirms in time that it is still running the given attempt."""
         transport = self._context.transport
         node_id = attempt.node_id
         protocol = self._context.peer_health.protocols.get(node_id, 0)
@@ -392,7 +407,8 @@ class TransactionService:
     async def run(self) -> None:
         """Periodically finish transactions whose coordinator failed after the commit. Runs until it is cancelled.
 
-        This covers intents on keys that no request touches, which would otherwise never be resolved.
+        A request that finds a locked key unlocks it. This loop covers the keys that no request touches, which would
+        otherwise stay locked.
         """
         while True:
             await asyncio.sleep(SWEEP_EVERY_S)
@@ -408,7 +424,7 @@ class TransactionService:
                     break
 
     async def _finish_abandoned(self, record_key: bytes) -> None:
-        """Resolve the remaining intents of a committed transaction, and then let its transaction record expire."""
+        """Unlock the remaining keys of a committed transaction, and then let its stored outcome expire."""
         propose = partial(self._propose, deadline_s=self._now_s() + HELD_S_MAX)
         (found,) = await propose([(record_key, READ_BACK)])
         txn_outcome = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
@@ -420,7 +436,7 @@ class TransactionService:
 
 
 def _ignore(outcome: ChangeOutcome) -> None:
-    """Discard the outcome of a step that affects only speed."""
+    """Discard the outcome of a request that was sent only to make a later commit faster."""
 
 
 def _lock_deadline_s(pending: PendingTransaction) -> float:

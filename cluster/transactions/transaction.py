@@ -2,7 +2,7 @@
 
 This module does no I/O itself, so the tests in tests/simulation/protocol run it unchanged. An attempt has four phases:
 
-    lock      Write an intent to each key, including keys that are only compared or read.
+    lock      Write an intent (a provisional record) to each key, including keys that are only compared or read.
     confirm   Check that all intents are still in place.
     decide    Commit by storing the outcome in the transaction record, unless the attempt was aborted there.
     unlock    Replace each intent with the new value, or with the old value.
@@ -59,18 +59,25 @@ from kvstore.storage.record import is_intent
 RETURNED_BYTES_MAX = 16 << 20
 """The limit on the total size of the values that one transaction returns, because they are stored with its outcome."""
 LATE_UNLOCK_BYTES_MAX = 64 << 10
-"""Larger intents are unlocked before the response, so that the request's memory budget covers their values."""
+"""If a transaction's locked keys hold more bytes than this, they are unlocked before the response is sent.
+
+The values then count against the request's memory budget for as long as they are in memory.
+"""
 
 Propose = Callable[[Sequence[tuple[bytes, TransactionStep]]], Awaitable[Sequence[ChangeOutcome]]]
-"""Proposes several steps concurrently. A step whose outcome is neither ReadBackResult nor Conflict may still take
-effect.
+"""A function that proposes several of a transaction's internal writes (lock, commit or unlock) concurrently.
+
+A write whose outcome is neither ReadBackResult nor Conflict may still take effect.
 """
 Check = Callable[[Mapping[bytes, ReadBackResult]], Awaitable[bool]]
-"""Returns True if every key still holds the intent that was written to it, and False if that is not certain."""
+"""A function that returns True if a transaction's keys are all still locked by it, and False if that is not certain."""
 
 
 class Transaction:
-    """Runs one attempt of a transaction through its four phases. Each instance is used only once."""
+    """Runs one attempt of a transaction: locks the keys, confirms the locks, commits, and unlocks the keys.
+
+    Each instance is used only once.
+    """
 
     def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
         self._request = request
@@ -78,29 +85,32 @@ class Transaction:
         self._propose = propose
         self._check = check
         self._locks: dict[bytes, ReadBackResult] = {}
-        """The outcome of each successful WriteIntent, by key."""
+        """The result of locking each key that the transaction has locked successfully, by key."""
         self._deferred_outcome: TxnOutcome | None = None
         self.must_finish = False
-        """True if run() has left the unlock to finish()."""
+        """True if run() returned before the transaction's keys were unlocked, so that the caller must call finish()."""
         self._indexes_by_key: dict[bytes, list[int]] = {}
-        """For each key, the positions of its operations in the request."""
+        """For each key, the indexes of its operations in the transaction's list of operations."""
         for index, (key, _) in enumerate(request.operations):
             self._indexes_by_key.setdefault(key, []).append(index)
         self.intents: dict[bytes, Intent | None] = {}
-        """The intent on each key that this attempt may have locked. None means that it is unknown whether the lock
-        succeeded.
+        """The intent (provisional record) with which this transaction attempt has locked each key.
+
+        The value is None if it is unknown whether locking the key succeeded.
         """
         self._replicas: tuple[str, ...] = ()
         self.may_expire_record = False
-        """True once the attempt has committed and all its intents are resolved."""
+        """True once the transaction has committed and unlocked all its keys, so that its stored outcome may expire."""
 
     async def run(
         self, *, in_order: bool, may_unlock_later: bool = False
     ) -> TxnCompleted | TxnKeyReused | Unknown | ReplicasUnavailable | NodeOverloaded:
-        """Run the attempt. After ReplicasUnavailable or NodeOverloaded nothing was applied, and a retry is safe.
+        """Run one attempt of the transaction, and return its outcome.
 
-        With `may_unlock_later`, the method can return before the intents are resolved. It then sets `must_finish`, and
-        the caller has to call finish().
+        After ReplicasUnavailable or NodeOverloaded nothing was applied, and a retry is safe.
+
+        With `may_unlock_later`, the method can return while keys are still locked. It then sets `must_finish`, and the
+        caller has to call finish().
         """
         result = (
             self._request.rejection or await self._lock_all(in_order) or await self.confirm() or self._compute_result()
@@ -119,7 +129,7 @@ class Transaction:
         return TxnCompleted(result, self._replicas) if isinstance(result, TxnApplied | OperationFailed) else result
 
     async def finish(self) -> None:
-        """Resolve the intents after the response was sent."""
+        """Unlock the transaction's keys after the response has been sent to the client."""
         txn_outcome = self._deferred_outcome
         self.may_expire_record = await self.unlock(txn_outcome) and txn_outcome is not None
 
@@ -128,7 +138,7 @@ class Transaction:
         return sum([len(record.value or b"") for record in records if record is not None]) <= LATE_UNLOCK_BYTES_MAX
 
     async def _lock_all(self, in_order: bool) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
-        """Write an intent to every key. Return None on success, or else the reason why the attempt must stop."""
+        """Lock every key of the transaction. Return None on success, or else the reason why the attempt must stop."""
         keys = sorted(self._indexes_by_key)
         now_ms = self._request.operations[0][1].now_ms
         has_priority = self.attempt.has_priority
@@ -156,7 +166,8 @@ class Transaction:
     ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
         """Record the outcome of locking one key. Return None if the key is locked, or else the reason why it is not.
 
-        An operation that failed at any moment is enough to fail the whole transaction.
+        If an operation on the key fails, such as a comparison, the whole transaction fails, even if the other keys are
+        not locked yet.
         """
         if not isinstance(outcome, ReadBackResult | Conflict):
             # An overloaded primary has not locked the key, and a needless unlock would only add to its load.
@@ -177,7 +188,7 @@ class Transaction:
         return None
 
     async def confirm(self) -> NodeOverloaded | None:
-        """Return BUSY unless all intents are still in place.
+        """Check that no write has overwritten the transaction's locks on its keys. Return BUSY if one may have.
 
         If the quick check cannot tell, the keys are locked again, which changes nothing and returns each key's record.
         """
@@ -210,7 +221,10 @@ class Transaction:
     async def _decide(
         self, result: TxnApplied | OperationFailed, may_unlock_later: bool
     ) -> TxnCompleted | TxnKeyReused | Unknown | NodeOverloaded:
-        """Try to store `result` in the transaction record, then resolve the intents according to the stored outcome."""
+        """Commit the transaction by storing `result` as its outcome, unless another outcome is already stored.
+
+        Then unlock the keys according to the stored outcome.
+        """
         idempotency_key = self._request.idempotency_key
         needed = self._request.needed
         versions = {
@@ -247,7 +261,10 @@ class Transaction:
         return TxnCompleted(result if is_ours else txn_outcome.result, self._replicas, is_replay=not is_ours)
 
     async def unlock(self, txn_outcome: TxnOutcome | None) -> bool:
-        """Commit or roll back the attempt's intents according to `txn_outcome`. Return True if all are resolved."""
+        """Unlock the transaction's keys, with the new values if `txn_outcome` is its commit and otherwise the old ones.
+
+        Return True if all keys were unlocked.
+        """
         outcomes = await self._propose([(key, _resolve_step(self.attempt, key, txn_outcome)) for key in self.intents])
         copies = [outcome.replicas for outcome in outcomes if isinstance(outcome, ReadBackResult)]
         if copies and len(copies) == len(outcomes):
@@ -259,9 +276,9 @@ class Transaction:
 
 
 async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
-    """Resolve an attempt's intent on `key` on behalf of its coordinator. Return True if that certainly succeeded.
+    """Unlock `key` on behalf of the coordinator whose transaction locked it. Return True if that certainly succeeded.
 
-    The attempt is aborted unless it has already committed, so this function is safe to call at any time.
+    The transaction is aborted unless it has already committed, so this function is safe to call at any time.
     """
     (outcome,) = await propose([(attempt.record_key, CommitOrAbort(attempt))])
     if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):

@@ -1,8 +1,9 @@
-"""Combines idempotent writes that wait for the same key on one node into one transaction, to keep hot keys fast.
+"""Combines writes that have idempotency keys and wait for the same key into one transaction, to keep hot keys fast.
 
-The combined transaction locks the written key and the idempotency record of each write. Each of those records must be
-absent, and receives the outcome of its write. A retry therefore finds the same record as if its write had run alone. If
-the combined transaction hits any conflict or failure, each of its writes runs alone instead.
+Each write has an idempotency record, an internal key that stores its outcome. The combined transaction locks the
+written key and all those records. Each record must be absent, and receives the outcome of its write. A retry therefore
+finds the same record as if its write had run alone. If the combined transaction hits any conflict or failure, each of
+its writes runs alone instead.
 """
 
 from __future__ import annotations
@@ -36,16 +37,20 @@ BATCH_WRITES_MAX = 64
 VALUE_BYTES_MAX = 16 * 1024
 """A write with a larger value than this is never combined with other writes."""
 TIMEOUT_S_MIN = 0.5
-"""A write with a shorter timeout than this runs alone, because a batch uses the earliest deadline of its writes."""
+"""A write with a shorter timeout than this is not batched with others, because a batch uses its earliest deadline."""
 WAITING_SHARE = 0.5
-"""A write is rejected as overloaded after it has waited this fraction of its timeout for a batch, because it would
-leave the whole batch too little time.
+"""The fraction of its timeout that a write may wait to be batched with other writes to the same key.
+
+After that it is rejected as overloaded, because its deadline would leave the whole batch too little time.
 """
 RECORD_ABSENT = Condition(ConditionKind.IF_ABSENT)
 
 
 class PendingTransaction(NamedTuple):
-    """A transaction request with its transaction record key and its deadline. In a batch it has one operation."""
+    """A transaction request, the internal key that stores its outcome, and its deadline.
+
+    A request that is batched with others has exactly one operation.
+    """
 
     request: TransactionRequest
     record_key: bytes
@@ -53,7 +58,10 @@ class PendingTransaction(NamedTuple):
 
 
 def can_be_batched(request: TransactionRequest, majority: int) -> bool:
-    """Return True if the request is a single small write with an idempotency key and no other requirement."""
+    """Return True if a request may be batched with others: one small, unconditional write with an idempotency key.
+
+    The write must also have no fencing token, need only a majority of replicas, and have a long enough timeout.
+    """
     (_, operation), *others = request.operations
     is_plain = operation.writes and not (
         others or operation.condition.kind or operation.fence or request.needed > majority
@@ -76,9 +84,10 @@ class BatchTransaction(Transaction):
         self._results = list[OperationResult]()
 
     async def confirm(self) -> NodeOverloaded | None:
-        """Lock the idempotency record of each write, in place of the usual confirm phase. Return BUSY on a conflict.
+        """Lock each batched write's idempotency record (the key that stores its outcome). Return BUSY on a conflict.
 
-        No plain write ever goes to an idempotency record, so these intents cannot be overwritten and need no check.
+        This replaces the usual check that a transaction's locks were not overwritten. No plain write ever goes to an
+        idempotency record, so these locks need no such check.
         """
         (intent,) = self.intents.values()
         assert intent is not None
@@ -101,7 +110,7 @@ class BatchTransaction(Transaction):
         return None if all(self.intents.values()) else BUSY
 
     def _record_intent(self, write: PendingTransaction, result: OperationResult) -> tuple[bytes, WriteIntent]:
-        """Return the key of a write's idempotency record, and the intent that stores the write's result there."""
+        """Return the key of a write's idempotency record, and the request that stores the result there."""
         idempotency_key = write.request.idempotency_key
         began_ms = self.attempt.began_ms
         assert idempotency_key is not None
@@ -123,7 +132,9 @@ class BatchTransaction(Transaction):
 
 
 RunBatch = Callable[[Sequence[PendingTransaction]], Awaitable[Sequence[TransactionOutcome | None]]]
-"""Runs a batch of writes and returns an outcome for each. None means that the write was not applied and must run alone.
+"""Runs a batch of writes and returns an outcome for each.
+
+None means that the write was not applied and must run alone.
 """
 _Waiting = dict["asyncio.Future[TransactionOutcome | None]", PendingTransaction]
 

@@ -13,21 +13,25 @@ from kvstore.cluster.watching.peer_requests import WatchRequester
 from kvstore.storage.record import is_intent
 
 LOOKBACK_ENTRIES = 256
-"""How many change log entries before a resumed event id are read as well. An event does not wait for the slowest
-replica, so that replica's entry lies after the event id. The other replicas' entries just before the id show that the
-change was already sent.
+"""How many change log entries before a client's last event are also read when it resumes a watch.
+
+These entries prevent duplicate events. An event is sent before the slowest replica has logged the write, so that
+replica's entry looks new. The other replicas' entries just before the event show that the write was already reported.
 """
 KEYS_MAX = 10_000
-"""If more keys than this have changed, the watch is reset, because listing the prefix is cheaper than reading each key.
+"""If a resuming watch has missed changes to more keys than this, the client is told to list the prefix again.
+
+That is cheaper than reading each key.
 """
 
 
 async def missed_since(
     requester: WatchRequester, cursor: WatchCursor, prefix: bytes
 ) -> dict[bytes, list[ChangeLogEntry]] | None:
-    """Return the change log entries after `cursor` for each key with `prefix`, ordered by each key's last write.
+    """Return the change log entries that a resuming watch has missed since `cursor`, for each key with `prefix`.
 
-    Return None if the missed changes cannot be determined, or if they affect more than KEYS_MAX keys.
+    The keys are ordered by their last write. Return None if the missed changes cannot be determined, or if they affect
+    more than KEYS_MAX keys.
     """
     topology = requester.services.topology()
     if cursor.epoch != topology.epoch:

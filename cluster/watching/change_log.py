@@ -27,8 +27,9 @@ PAGE_BYTES = 512 * 1024
 ENTRY_BYTES = 400
 """The estimated memory use of one change log entry, without its key and value."""
 VALUE_BYTES_MAX = 16 * 1024
-"""Larger values are left out of the change log, because they would evict too many entries. A node that needs such a
-value reads the key.
+"""Larger values are left out of the change log, because they would evict too many entries.
+
+A node that needs such a value reads the key.
 """
 LONG_POLL_S = 0.5
 """How long a read of the change log waits for new entries before it returns an empty page."""
@@ -40,23 +41,30 @@ class ChangeLog:
     """Records the changes that this replica accepts, and serves them to the nodes that have watch subscribers."""
 
     def __init__(self, services: NodeServices, boot_id: int) -> None:
-        """Create an empty log. `boot_id` distinguishes this run of the process from earlier and later runs."""
+        """Create an empty change log.
+
+        `boot_id` is a random id that tells this log apart from those of other process starts.
+        """
         self._services = services
         self._boot_id = boot_id & 0xFFFF_FFFF
         self._pages: deque[list[ChangeLogEntry]] = deque(maxlen=PAGES_MAX)
         self._end = 0
-        """The position that the next entry will get."""
+        """The sequence number that the next entry of the change log will get."""
         self._page_bytes_left = 0
         self._ticket = 0
-        """The commit ticket of the newest entry. All entries are on disk once that commit is."""
+        """The number of the disk commit that contains the change log's newest write.
+
+        Once it is done, all are on disk.
+        """
         self._waiters: dict[int, asyncio.Event] = {}
         self._incoming_partitions: set[int] = set()
         self.on_topology_changed()
 
     def on_topology_changed(self) -> None:
-        """Update the set of partitions that this node is receiving through rebalancing, which are not logged.
+        """Update the set of partitions that this node is receiving through rebalancing, which the change log ignores.
 
-        Streamed records are not new changes, and the current owners log any write that is made in the meantime.
+        Copied records are not new writes, and the partitions' current replicas log any write that is made in the
+        meantime.
         """
         topology = self._services.topology()
         node_id = self._services.node_id
@@ -68,10 +76,10 @@ class ChangeLog:
         }
 
     def add(self, key: bytes, before: Record | None, record: Record, ticket: int) -> None:
-        """Log that `record` has replaced `before` at `key`. The record is on disk once the commit `ticket` is.
+        """Log that `record` has replaced `before` at `key`. `ticket` identifies the disk commit that stores the record.
 
-        Internal keys are not logged, and neither are records that leave the key's rank unchanged, except for intents
-        and their resolution.
+        Internal keys are not logged. Neither is a record that only repeats the key's current version, unless a
+        transaction locks or unlocks the key with it.
         """
         if not key[0] or (
             self._incoming_partitions and self._services.trees.partition_of(key) in self._incoming_partitions
@@ -101,7 +109,11 @@ class ChangeLog:
             self._waiters.popitem()[1].set()
 
     def _rank_of_absent_key(self, key: bytes) -> int:
-        """Return the rank of the placeholder tombstone that lets an absent key carry a fencing token or an intent."""
+        """Return the rank (the place in a key's history) of a key that has no record.
+
+        It is the rank of the placeholder tombstone that lets an absent key carry a fencing token or a transaction's
+        lock.
+        """
         return 2 * max(self._services.watermarks.apply(key, ReplicaState()).watermark, LOWEST_BALLOT) + 1
 
     async def read(self, request: ReadChangeLog) -> PeerReply:

@@ -1,8 +1,8 @@
 """Watch events, their ids, and their order within a key. This module does no I/O.
 
 The *rank* of a record is its position in the history of its key. Records are ordered by version, and a value comes just
-before the tombstone that replaces it when it expires. A record that is proposed again keeps its rank, and an intent has
-the rank of the record that it temporarily replaces.
+before the tombstone that replaces it when it expires. A record that is proposed again keeps its rank. An intent, the
+provisional record with which a transaction locks a key, has the rank of the record that it replaces.
 """
 
 from __future__ import annotations
@@ -40,24 +40,24 @@ class WatchSubscriber(Protocol):
         """Receive the next event of the watch."""
 
     def reset(self, reason: str) -> None:
-        """Learn that events may have been missed. The watch continues, and is complete again from this point on."""
+        """Called when the watch may have missed events. The watch continues, and misses nothing from this point on."""
 
     def end(self, reason: str) -> None:
-        """Learn that this node cannot continue the watch. Another node may resume it from the last event id."""
+        """Called when this node cannot continue the watch. Another node may resume it from the last event id."""
 
 
 class WatchUnavailable(Exception):
-    """This node cannot observe changes, so it cannot serve a watch. The message gives the reason."""
+    """This node cannot observe changes to keys, so it cannot serve a watch. The message gives the reason."""
 
 
 class WatchCursor(NamedTuple):
-    """The decoded form of an event id: the point in each change log up to which all events have been sent."""
+    """The decoded form of a watch's event id: how far each replica's change log has been turned into events."""
 
     epoch: int
     expired_ms: int
     """Every watched value that expired before this Unix time has been replaced by a tombstone."""
     positions: dict[int, tuple[int, int]]
-    """For each node id, the boot id of that node's process and a position in that process's change log."""
+    """For each node id, which change log (identified by the boot id of the node's process) was read, and how far."""
 
     def __str__(self) -> str:
         logs = [f".{node_id:x}-{boot_id:x}-{position:x}" for node_id, (boot_id, position) in self.positions.items()]
@@ -80,7 +80,10 @@ def rank_of(record: Record) -> int:
 
 
 def kind_of(record: Record, entries: Sequence[ChangeLogEntry]) -> EventKind | None:
-    """Return the kind of event for a key that holds `record` after these log entries, or None if they had no effect."""
+    """Return the kind of watch event (put, delete or expire) for a key that holds `record` after these logged writes.
+
+    Return None if the writes did not change the key.
+    """
     rank = rank_of(record)
     if all(rank <= entry.previous_rank for entry in entries):
         return None
@@ -96,7 +99,7 @@ def purged_tombstone(entries: Sequence[ChangeLogEntry]) -> Record:
 
 
 def intersects_all_quorums(topology: Topology, node_ids: Collection[int]) -> bool:
-    """Return True if every majority of every replica set contains one of these nodes, so they see every commit."""
+    """Return True if these nodes together see every committed write, because every possible majority includes one."""
     replica_sets = {replica_set for sets in topology.replica_sets for replica_set in sets}
     return all(
         sum(node_id not in node_ids for node_id in replica_set) < majority(len(replica_set))

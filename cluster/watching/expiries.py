@@ -21,7 +21,7 @@ from kvstore.cluster.watching.subscriber_index import SubscriberIndex, covering_
 from kvstore.storage.engine import StorageError
 
 LOOKAHEAD_S = 60
-"""Only values that expire within this many seconds are scheduled, to limit memory use."""
+"""Watches track only the values that expire within this many seconds, to limit memory use."""
 NEVER_MS = 1 << 60
 PAGE_KEYS = 2_000
 """The maximum number of keys in one reply to ListExpiringKeys."""
@@ -64,7 +64,7 @@ class ExpiryScheduler:
 
     @property
     def done_ms(self) -> int:
-        """Return the Unix time before which all expired values that are watched have been replaced by tombstones."""
+        """Return the Unix time up to which all watched values that have expired have been replaced by tombstones."""
         next_due = [due_ms for due_ms, _ in self._heap[:1]]
         return min(self._requester.now_ms(), self._pending_from_ms, self._searching_from_ms, *next_due, *self._reading)
 
@@ -78,7 +78,10 @@ class ExpiryScheduler:
             heapq.heappush(self._heap, (due_ms, key))
 
     def read_due(self) -> None:
-        """Start reads of the keys whose expiry time has passed. The owner must call this method frequently."""
+        """Start reading the watched keys whose TTL has run out, which produces their expiry events.
+
+        Call this frequently.
+        """
         while self._heap and self._heap[0][0] <= self._requester.now_ms() and len(self._reading) < READS_AT_ONCE:
             due_ms, key = heapq.heappop(self._heap)
             if self._due.get(key) == due_ms:

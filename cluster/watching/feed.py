@@ -1,9 +1,9 @@
 """The event feed, which turns change log entries into events, once for all the watch subscribers of a node.
 
-A record that a majority of replicas has logged under the same ballot is chosen, and becomes an event immediately. Any
-other entry is *pending*: it belongs to a write that is in progress or has failed, to a repair, or to an intent. If no
-newer record is chosen soon, a strong read determines what the key holds. An event id never advances past a pending
-entry.
+A write that a majority of replicas has logged under the same ballot is committed, and becomes an event immediately. Any
+other entry is *pending*. It comes from a write that is in progress or has failed, from a repair, or from a transaction
+that has locked the key. If no newer write is committed soon, a strong read determines what the key holds. An event id
+never advances past a pending entry.
 """
 
 from __future__ import annotations
@@ -30,20 +30,24 @@ from kvstore.cluster.watching.subscriber_index import SubscriberIndex, covering_
 from kvstore.storage.record import Record, is_intent
 
 TICK_S = 0.05
-"""How often the event feed checks for overdue log entries, expired values and reasons to stop."""
+"""How often the watch event feed checks for unconfirmed writes, for expired values, and whether it has to stop."""
 READ_AFTER_S = 0.3
-"""How long a log entry may stay pending before its key is read. Writes and transactions normally finish sooner. An
-earlier read would skip versions and interfere with them.
+"""How long a watch waits for a majority of replicas to log a write, before it reads the key to learn the outcome.
+
+Writes and transactions normally finish sooner. An earlier read would skip versions and interfere with them.
 """
 PENDING_MAX = 50_000
-"""The event feed stops if one member's change log has more pending entries than this, to limit memory use."""
+"""A node ends its watches if more than this many writes in one member's change log are not yet known to be committed.
+
+The limit bounds memory use.
+"""
 LAST_EVENTS_MAX = 50_000
 """The number of keys for which the event feed remembers the last event, in order to drop duplicates."""
 IDLE_S = 5.0
 """How long the event feed keeps running after its last subscriber has left."""
 NO_QUORUM = "this node cannot reach a majority of the replicas of every key, or they run a release without watches"
 Votes = dict[int, ChangeLogEntry]
-"""The change log entries for one ballot of one key, by node id."""
+"""The change log entries in which replicas reported the same write (one ballot of one key), by node id."""
 
 
 class EventFeed:
@@ -56,25 +60,28 @@ class EventFeed:
         self._expiries = ExpiryScheduler(requester, self._tasks, self.subscribers)
         self._tailer = LogTailer(requester, self._tasks, self._on_entry, self._on_gap)
         self._pending: dict[bytes, dict[int, Votes]] = {}
-        """The pending change log entries, by key and ballot."""
+        """The change log entries whose writes are not yet known to be committed, by key and ballot."""
         self._pending_by_log: defaultdict[int, OrderedDict[ChangeLogEntry, float]] = defaultdict(OrderedDict)
-        """The pending change log entries by node id, in log order, each with its arrival time."""
+        """The change log entries whose writes are not yet known to be committed, by node id.
+
+        Each node's entries are in log order, and map to their arrival times.
+        """
         self._to_read: OrderedDict[bytes, None] = OrderedDict()
         self._reading: set[bytes] = set()
         self._last_events: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
-        """The rank and the ballot of the last event of each recently changed key."""
+        """For each recently changed key, the rank (place in the key's history) and ballot of its last watch event."""
         self._evicted_rank = 0
-        """The highest rank that has been evicted from `_last_events`."""
+        """The highest rank (place in a key's history) among the watch events that were evicted from `_last_events`."""
         self._began_s = requester.now_s()
         self._needed_s = self._began_s
-        """When the feed last had a subscriber."""
+        """The monotonic time at which the watch event feed last had a subscriber."""
         self._searched_s = self._began_s
         """When the last search for expiring values started."""
         self._joining = 0
         self.stop_reason: str | None = None
 
     async def include(self, prefix: bytes, timeout_s: float, *, resumes: bool) -> None:
-        """Add a prefix to the feed, and return once every later change under the prefix will produce an event.
+        """Start watching a key prefix, and return once every later change under the prefix will produce an event.
 
         Raises WatchUnavailable if that is not achieved within the timeout, or if the feed has stopped.
         """
@@ -97,10 +104,10 @@ class EventFeed:
             self.expire_from(prefix, self._requester.now_ms())
 
     async def _wait_for_pending(self, prefix: bytes) -> None:
-        """Wait until the log entries that are now pending under `prefix` are resolved.
+        """Wait for the outcome of each write under `prefix` that is now logged but not known to be committed.
 
-        A resuming client may already have received these changes and later ones from another node. Sending them again
-        would make versions go backwards.
+        A client that resumes a watch may already have received these writes, and later ones, from another node. Sending
+        them again would make versions go backwards.
         """
         pending = [
             (entries, entry)
@@ -120,7 +127,7 @@ class EventFeed:
 
     @property
     def epoch(self) -> int:
-        """Return the earliest topology epoch whose replicas' change logs the feed still has to read."""
+        """Return the oldest topology epoch whose replicas may have logged writes that the watches have yet to read."""
         return self._tailer.topology.epoch
 
     def id(self) -> str:
@@ -132,7 +139,7 @@ class EventFeed:
         return str(WatchCursor(self.epoch, self._expiries.done_ms, positions))
 
     async def run(self) -> None:
-        """Do the feed's periodic work until there is a reason to stop, and then end all its watches."""
+        """Do the periodic work of the watch event feed until it is idle or fails, and then end all its watches."""
         reason = None
         try:
             while (reason := self._reason_to_stop()) is None:
@@ -170,7 +177,7 @@ class EventFeed:
         self._expiries.search(self._tailer.prefixes, self._requester.now_ms())
 
     def _on_gap(self) -> None:
-        """Reset all watches, because changes may have been missed."""
+        """Tell all watch subscribers that they may have missed events."""
         for subscriber in self.subscribers.all():
             subscriber.reset("events may have been missed because several replicas restarted or this node fell behind")
         if self.subscribers.by_prefix:
@@ -179,7 +186,7 @@ class EventFeed:
     # -- from log entries to events ----------------------------------------------------------------------------------
 
     def _on_entry(self, node_id: int, entry: ChangeLogEntry) -> None:
-        """Count a log entry as its replica's vote, and emit an event once a majority has logged the same ballot."""
+        """Process a write from one replica's change log, and emit a watch event once a majority has logged it."""
         key = entry.key
         record = entry.record
         last_event = self._last_events.get(key)
@@ -203,10 +210,10 @@ class EventFeed:
             self._begin_reads()
 
     def _on_chosen(self, key: bytes, record: Record, read_entries: list[tuple[int, ChangeLogEntry]]) -> None:
-        """Resolve the pending entries that a chosen record covers, and emit an event if the key has changed.
+        """Handle a record that is known to be committed, and emit a watch event if the key has changed.
 
-        The record covers the entries up to its ballot. It also covers `read_entries`, which were pending before the
-        strong read that returned the record.
+        The key's change log entries up to the record's ballot stop waiting for an outcome. So do `read_entries`, which
+        were already waiting before the strong read that returned the record.
         """
         ballots = self._pending.get(key, {})
         resolved = read_entries + [
@@ -253,7 +260,10 @@ class EventFeed:
                 self._tasks.spawn(self._read(key), "read a watched key")
 
     async def _read(self, key: bytes) -> None:
-        """Resolve the pending entries of a key with a strong read. If the read fails, end the watches on that key."""
+        """Find out with a strong read what became of a key's unconfirmed writes.
+
+        If the read fails, end the key's watches.
+        """
         read_entries = [vote for votes in self._pending.get(key, {}).values() for vote in votes.items()]
         try:
             record = await self._requester.read(key) or purged_tombstone([entry for _, entry in read_entries])

@@ -1,8 +1,8 @@
-"""Tails the change logs of all members, and tracks the time up to which no committed change has been missed.
+"""Tails the change logs of all members, and tracks the time up to which no committed write has been missed.
 
-Every chosen record is on a majority, so the logs of some members are enough (intersects_all_quorums). A log has a gap
-if its node restarted, or if it dropped entries before they were read. Such a log is tailed from its end, and counts
-again once the other logs have been read up to that time.
+Every committed write is on a majority of replicas, so the logs of some members are enough (intersects_all_quorums). A
+log has a gap if its node restarted, or if it dropped entries before they were read. Such a log is tailed from its end.
+It is relied on again once the other logs have been read past the gap.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from kvstore.cluster.watching.peer_requests import RETRY_DELAY_S, UNAVAILABLE_AF
 QUORUM_CACHE_MAX = 1_000
 """The maximum number of member sets for which the result of intersects_all_quorums is cached."""
 STRAGGLER_S = 0.5
-"""How long a new watch waits for change logs that are not strictly needed. Each extra log makes it more likely that the
-watch can be resumed from its first event id.
+"""How long a new watch waits for the change logs of slow members, once it has enough logs to see every write.
+
+Each extra log makes it more likely that the watch can be resumed from its first event id.
 """
 
 
@@ -37,7 +38,10 @@ class TailedLog:
     until_s: float = -inf
     """Every entry that the member logged between `since_s` and this time has been received."""
     long_poll: asyncio.Future[PeerResult | None] | None = None
-    """The reply future of the latest request if it is a long poll. Setting it to None as a result abandons the poll."""
+    """The future for the reply to the latest change log request, if that request is a long poll.
+
+    Completing the future with None abandons the poll.
+    """
 
 
 class LogTailer:
@@ -61,11 +65,14 @@ class LogTailer:
         self._on_gap = on_gap
         self.prefixes: tuple[bytes, ...] = ()
         self.complete_until_s = -inf
-        """For every record that was chosen before this time, at least one log entry has been received."""
+        """Every write that was committed before this time has been received from at least one replica's change log."""
         self._wanted_s = -inf
-        """Each log is read without long polling until it has been read up to this time."""
+        """The time up to which the change logs are needed at once.
+
+        A log is long-polled only after it was read this far.
+        """
         self.topology = requester.services.topology()
-        """The topology that was in effect at `complete_until_s`."""
+        """The cluster topology at the time up to which all committed writes have been received (`complete_until_s`)."""
         self._latest = self.topology
         self._topology_changed_s = -inf
         self._logs: dict[int, TailedLog] = {}
@@ -74,7 +81,7 @@ class LogTailer:
         self._tail_new_members()
 
     def contiguous_logs(self) -> dict[int, TailedLog]:
-        """Return the change logs that have had no gap since `complete_until_s`, by node id."""
+        """Return, by node id, the change logs that have lost no entries since the time `complete_until_s`."""
         return {node_id: log for node_id, log in self._logs.items() if log.since_s <= self.complete_until_s}
 
     async def wait_until_caught_up(self) -> None:
@@ -89,7 +96,7 @@ class LogTailer:
                     await self._advanced.wait()
 
     def on_topology_changed(self) -> None:
-        """Switch to the new topology. The logs of departing members are read now, while those members are reachable."""
+        """Switch to the new topology, and read the change logs of departing members while they are still reachable."""
         self._advance()
 
     def _poll_now(self) -> float:
@@ -147,8 +154,9 @@ class LogTailer:
         self._advanced.clear()
 
     def _advance(self) -> None:
-        """Advance `complete_until_s` as far as the received pages allow, and report a gap if too few logs are
-        contiguous.
+        """Advance the time up to which all committed writes have been received (`complete_until_s`).
+
+        Report a gap if so many change logs have lost entries that a write may have been missed.
         """
         if (latest := self._requester.services.topology()) is not self._latest:
             self._latest = latest

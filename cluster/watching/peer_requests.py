@@ -56,7 +56,7 @@ class WatchRequester:
         return await send_request(self.services.context.transport, node_id, request, timeout_s)
 
     async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the leading keys whose values may be held in memory together. At least one key is returned."""
+        """Return as many of the first keys as fit in the memory limit with their values, and at least one key."""
         return next(in_chunks(keys, await self._sizes_of(keys), READ_BYTES_MAX // 4))
 
     async def _sizes_of(self, keys: Sequence[bytes]) -> dict[bytes, int]:
@@ -65,7 +65,7 @@ class WatchRequester:
         return {key: found[key].size if key in found else known[key] or 0 for key in keys}
 
     async def read(self, key: bytes) -> Record | None:
-        """Read a key at the strong level, which also resolves an abandoned intent and removes an expired value.
+        """Read a key at the strong level. The read also removes an expired value or an abandoned transaction's lock.
 
         Raises WatchUnavailable if the read keeps failing for UNAVAILABLE_AFTER_S.
         """

@@ -15,8 +15,9 @@ from kvstore.cluster.watching.feed import EventFeed
 from kvstore.cluster.watching.peer_requests import UNAVAILABLE_AFTER_S, WatchRequester
 
 RESUMING_AT_ONCE = 16
-"""The maximum number of resuming watches that read logs or keys at the same time. The limit is needed because all the
-clients of a failed node reconnect together.
+"""The maximum number of resuming watches that read logs or keys at the same time.
+
+The limit is needed because all the clients of a failed node reconnect together.
 """
 KEYS_AT_ONCE = 16
 """The maximum number of keys that one resuming watch reads at the same time."""
@@ -68,7 +69,10 @@ class WatchService:
 
 
 class WatchSubscription:
-    """Connects one subscriber to the event feed until close(). Missed changes are interleaved with live events."""
+    """Connects one watch subscriber to the node's event feed until close() is called.
+
+    When a watch resumes, the changes that it missed are interleaved with live events.
+    """
 
     def __init__(
         self, service: WatchService, feed: EventFeed, prefix: bytes, after: str, subscriber: WatchSubscriber
@@ -81,10 +85,15 @@ class WatchSubscription:
         self.end = subscriber.end
         self.wants_values = subscriber.wants_values
         self._after = after and str(WatchCursor.parse(after) or "0")
-        """The event id from which the watch resumes. It is the id of all events until the subscriber has caught up."""
+        """The event id from which the watch resumes.
+
+        Until the subscriber has caught up, every event carries this id, so that another resume misses nothing.
+        """
         self._ranks: dict[bytes, int] = {}
-        """The rank of the last event for each key during catch-up. It keeps a key's events in order, because a catch-up
-        read may be ahead of the feed or behind it.
+        """For each key, the rank (place in the key's history) of the last event sent while a resumed watch catches up.
+
+        The ranks keep a key's events in order, because a read for a missed change may be ahead of the live events or
+        behind them.
         """
         feed.subscribers.add(prefix, self)
 
@@ -97,7 +106,7 @@ class WatchSubscription:
         return self._after or self._feed.id()
 
     def on_event(self, event: WatchEvent) -> None:
-        """Pass an event to the subscriber, unless catch-up has already sent the same or a newer state of the key."""
+        """Pass an event to the subscriber, unless resuming already sent it this state of the key or a newer one."""
         if self._ranks and rank_of(event.record) <= self._ranks.get(event.key, 0):
             return
         if self._after:
@@ -106,10 +115,13 @@ class WatchSubscription:
         self._subscriber.on_event(event)
 
     async def catch_up(self, wait_for_capacity: Callable[[], Awaitable[bool]]) -> None:
-        """Send the current state of each key whose changes the subscriber missed, or a reset if those are unknown.
+        """Bring a resumed watch up to date, by sending the current state of each key that changed while it was away.
 
-        `wait_for_capacity()` waits until the client has read the events sent so far, and returns False if the remaining
-        events are no longer needed. Raises WatchUnavailable if a key cannot be read.
+        If those keys cannot be determined, tell the subscriber that it may have missed events. Raises WatchUnavailable
+        if a key cannot be read.
+
+        `wait_for_capacity()` waits until the client has read the events sent so far. It returns False if the remaining
+        events are no longer needed.
         """
         if not self._after:
             return

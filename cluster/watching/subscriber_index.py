@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from kvstore.cluster.watching.events import WatchSubscriber
 
 PREFIXES_MAX = 32
-"""The maximum number of prefixes in a request to a replica. The limit keeps requests small, as each lists them all."""
+"""The maximum number of watched key prefixes in one request for a replica's change log, which keeps requests small."""
 
 
 class SubscriberIndex:

@@ -1,7 +1,7 @@
 """Parses network addresses: HOST:PORT, the endpoints of a client, and the member list of a new cluster.
 
-The parsers raise ValueError. Except for parse_endpoints() and parse_file_address(), the message is a noun phrase that
-describes valid input, so that the caller can append it to its own text, as in "X is invalid: it must be ...".
+The parsers raise ValueError. Except for parse_endpoints() and parse_file_address(), the message is a clause such as
+"the address must be HOST:PORT", which the caller appends to the name of the invalid setting.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from typing import Literal
 from urllib.parse import unquote
 
 NAME_CHARACTERS_MAX = 63
-"""The maximum length of a node, cluster or zone name. It equals a DNS label, so a header can list several names."""
+"""The maximum length of a node, cluster or zone name.
+
+The limit is that of a DNS label, which is short enough for an HTTP header to list several names.
+"""
 HOST_CHARACTERS_MAX = 253
 """The maximum length of a host name in DNS."""
 
@@ -34,7 +37,7 @@ _ENGINE = re.compile(r"(?!https?:)[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 
 
 class InvalidSyntax(ValueError):
-    """A part of an address is invalid. The message is a noun phrase that describes valid input."""
+    """A part of an address is invalid. The message is a clause that says what valid input looks like."""
 
     def __init__(self, expected: str, example: str = "") -> None:
         super().__init__(expected, example)
@@ -51,7 +54,10 @@ class InvalidEndpoint(ValueError):
     def __init__(self, problem: str, example: str = "") -> None:
         super().__init__(problem, example)
         self.problem = problem
-        """The message without its example and final full stop. It applies to the address of any backend."""
+        """What is wrong with the address, without the example of a valid one and without a final full stop.
+
+        Unlike the example, this text also suits the address of a backend other than a kvstore cluster.
+        """
         self.example = example
         """A valid address of a kvstore node, or an empty string if an example would not help."""
 
@@ -118,7 +124,10 @@ def parse_address(text: str, port_min: int = 1) -> HostPort:
 
 
 def backend_kind(address: str | Iterable[str]) -> Literal["cluster", "file", "engine"]:
-    """Return the kind of backend that an address refers to. Only the beginning of the address is examined."""
+    """Return whether an address refers to a cluster, a local file or an external engine such as etcd.
+
+    Only the beginning of the address is examined.
+    """
     first = str(next(iter(as_address_list(address)), "")).lstrip(_PADDING)
     return "file" if _FILE.match(first) else "engine" if _ENGINE.match(first) else "cluster"
 

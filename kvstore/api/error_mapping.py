@@ -18,7 +18,7 @@ from kvstore.storage.record import Record
 
 
 def lock_lost_error() -> errors.LockLost:
-    """Return the error for a renewal or a release whose token does not hold the lock."""
+    """Return the error for an attempt to renew or release a lock with a lock token that does not hold the lock."""
     return errors.LockLost(
         "Lock lost: this token does not hold the lock. The lock was released, was taken over after its lease expired, "
         "or never had this token. Nothing was changed. Stop the work that the lock protects, and acquire it again."
@@ -28,8 +28,9 @@ def lock_lost_error() -> errors.LockLost:
 def lock_held_error(owner: str | None, permits_held: int, permits: int, retry_after_s: float) -> errors.LockHeld:
     """Return the error for a lock that could not be acquired.
 
-    `owner` is a current holder, or None if the lock is free but reserved for earlier waiters. `permits_held` is the
-    number of permits that the holders acquired the lock with, and `permits` is the number in this request.
+    `owner` is a current holder, or None if the lock is free but reserved for earlier waiters. A lock can allow several
+    holders at once, like a semaphore. `permits_held` is that limit as the current holders set it, and `permits` is the
+    limit in this request.
     """
     if permits_held != permits:
         held, requested = (f"{count} permit{'' if count == 1 else 's'}" for count in (permits_held, permits))

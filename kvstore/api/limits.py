@@ -1,4 +1,4 @@
-"""The size and time limits of one request, which are the same for a cluster, a file and an engine.
+"""The size and time limits of one request, which are the same for a cluster, a file and an engine such as etcd.
 
 The limits on keys, lock names and leases are in cluster/model.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 VALUE_BYTES_MAX = 1 << 20
 """The default size limit of a value. A node's `--value-bytes-max` setting overrides it."""
 VALUE_BYTES_CEILING = 16 << 20
-"""The highest allowed `--value-bytes-max`. A value is sent to a replica in one frame, which delays other requests."""
+"""The highest allowed `--value-bytes-max`. A value goes to a replica in one message, which delays other requests."""
 TTL_S_MIN = 0.1
 """The shortest TTL. With a shorter one, the value would often expire before the client gets the write's response."""
 TTL_S_MAX = 315_360_000.0
@@ -28,7 +28,9 @@ BATCH_BODY_BYTES_MAX = 6 * BATCH_BYTES_MAX + (8 << 20)
 TRANSACTION_STORED_BYTES_MAX = 32 << 20
 """The maximum total size of the current values of a transaction's keys. A node holds several copies in memory."""
 TRANSACTION_APPENDED_BYTES_MAX = 1 << 30
-"""The most bytes that the appends of one transaction may copy. Each append copies its whole value, blocking the node.
+"""The most bytes that the appends of one transaction may copy.
+
+Each append copies its whole value, blocking the node.
 """
 TRANSACTION_KEYS_MAX = 100
 """The most keys that one transaction may change. Each of these keys stays locked until the transaction ends.

@@ -43,8 +43,8 @@ CALLS = "/v1/calls"
 GENERATED_KEY_PREFIX = "kv-auto-"
 """The prefix of the idempotency keys that a client library generates.
 
-A node stores the record of a generated key together with the written data, and the record of a user's own key
-separately. The prefix tells the node where to look when a caller retries with the key.
+A node stores a request's result in one of two places: with the written data if the idempotency key was generated, and
+separately if the user chose it. The prefix tells the node where to look when the request is retried.
 """
 
 UNKNOWN_PATH_DETAIL = "Nothing is served under this path; see /openapi.json."

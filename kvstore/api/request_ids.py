@@ -13,12 +13,16 @@ from kvstore.storage.request_log import RequestId
 
 PREFIX = f"{GENERATED_KEY_PREFIX}id-"
 LOGGED = "logged"
-"""The value of the `idempotency` query parameter that goes with a request id.
+"""The value of the `idempotency` query parameter when the Idempotency-Key header holds a client-generated request id.
 
-An older node rejects this value. It would otherwise treat the request id as a new key, and apply the write again.
+A node too old for request ids rejects this value. Such a node would otherwise take the id for an unused idempotency
+key, and apply a retried write again.
 """
 CLUSTER_TIME = "KV-Time"
-"""The response header with the node's clock in Unix milliseconds. It is sent once all members support request ids."""
+"""The response header with the node's clock in Unix milliseconds.
+
+Nodes send the header only once all members support request ids, the generated ids that make a write safe to retry.
+"""
 _FIELDS = re.compile(re.escape(PREFIX) + "-".join(["([0-9a-f]{1,15})"] * 4))
 _HEXADECIMAL = (16, 16, 16, 16)
 _CREATED_MS = range(EPOCH_MS + 1, EPOCH_MS + (1 << 40))

@@ -18,10 +18,12 @@ HEADER = "KV-Session"
 NEW = "new"
 """The value of the KV-Session header that starts a new session."""
 KEYS_MAX = 128
-"""The most keys that a session records. They take about 2,400 characters; cookies and nginx's header buffer hold 4,096.
+"""The most keys whose versions a read-your-writes session records.
+
+That many keys take about 2,400 characters, which fits the 4,096 of a cookie or of nginx's header buffer.
 """
 _ENTRY = struct.Struct(">6sQ")
-"""One entry of the encoded session: a 48-bit digest of the key, and the version."""
+"""One entry of an encoded read-your-writes session: a 48-bit digest of a key, and the newest version seen of it."""
 _FORMAT_PREFIX = "v1."
 
 
@@ -29,7 +31,10 @@ class SessionVersions:
     """The newest version of each key that one session has written or read."""
 
     def __init__(self, text: str = NEW) -> None:
-        """Decode a session from the text that str() returned, or start a new one. Raise ValueError if it is invalid."""
+        """Decode a read-your-writes session from the text that str() returned, or start a new one.
+
+        Raise ValueError if the text is invalid.
+        """
         encoded = "" if text == NEW else text.removeprefix(_FORMAT_PREFIX)
         try:
             packed = b64decode(encoded + "=" * (-len(encoded) % 4), b"-_", validate=True)
@@ -46,10 +51,10 @@ class SessionVersions:
         return _FORMAT_PREFIX + urlsafe_b64encode(packed).decode().rstrip("=")
 
     def reserve(self, key: bytes) -> int | None:
-        """Reserve an entry for a key before a weak or eventual request, and return the oldest version it may see.
+        """Start tracking a key in the session before a weak or eventual request. Return the oldest acceptable version.
 
-        The result is NONE if any version is acceptable. It is None if the session is full, in which case the request
-        must run at the strong level.
+        If any version is acceptable, the result is the lowest version, NONE. If the session has no room for another
+        key, the result is Python's None, and the request must run at the strong level.
         """
         self.record(key, NONE)
         return self._by_digest.get(_key_digest(key))

@@ -1,4 +1,4 @@
-"""The wire format of POST /v1/calls, which carries several concurrent calls of a client in one HTTP request."""
+"""The wire format of POST /v1/calls, with which a client bundles several concurrent API calls into one HTTP request."""
 
 from __future__ import annotations
 
@@ -7,29 +7,38 @@ from msgspec import Struct
 from kvstore.api.paths import APPEND, GETSET, INCR, KEYS, LOCKS, TOUCH, TXN
 
 CALLS_MAX = 128
-"""The most calls in one shared request."""
+"""The most API calls that a client may bundle into one POST /v1/calls request."""
 CALL_BODY_BYTES_MAX = 16 << 10
-"""The largest body of a call in a shared request. A larger call is sent alone, so that it does not delay others."""
+"""The largest body of an API call that a client bundles with other calls into one HTTP request.
+
+A larger call is sent alone, so that it does not delay the others.
+"""
 RESPONSE_BYTES_MAX = 64 << 10
-"""The largest value that a node puts into a shared response. This limit bounds the memory that the response takes."""
+"""The largest value that a node returns for a read that was bundled with other API calls in POST /v1/calls.
+
+The limit bounds the memory that the response takes.
+"""
 SEND_ALONE = 0
-"""The status of a read whose value exceeds RESPONSE_BYTES_MAX. The client repeats that read in a separate request."""
+"""The status code for a read in POST /v1/calls whose value is too large to be bundled with other responses.
+
+The client repeats that read in a separate HTTP request.
+"""
 HEADERS = frozenset(
     {"Content-Type", "If-Match", "If-None-Match", "Idempotency-Key", "KV-Turn", "KV-Lock-Token", "KV-New-Token"}
     | {"traceparent", "tracestate"}
 )
-"""The headers that a call may have. It inherits Host and Authorization from the shared request."""
+"""The headers that an API call may have inside POST /v1/calls. Host and Authorization come from the outer request."""
 PATHS = {
     "GET": (KEYS,),
     "PUT": (KEYS, LOCKS),
     "DELETE": (KEYS, LOCKS),
     "POST": (INCR, APPEND, TOUCH, GETSET, TXN, LOCKS),
 }
-"""The path prefixes of the routes that a call in a shared request may use, by HTTP method."""
+"""The path prefixes of the API calls that may be bundled into POST /v1/calls, by HTTP method."""
 
 
 class Call(Struct, array_like=True, gc=False):
-    """One HTTP request inside a shared request."""
+    """One API call inside a POST /v1/calls request, which bundles several calls."""
 
     method: str
     target: str
@@ -39,10 +48,13 @@ class Call(Struct, array_like=True, gc=False):
 
 
 class CallResponse(Struct, array_like=True, gc=False):
-    """The response to one call of a shared request. Responses are sent one per line, in order of completion."""
+    """The response to one of the API calls in POST /v1/calls.
+
+    Responses are sent one per line, in order of completion.
+    """
 
     index: int
-    """The position of the call in the shared request."""
+    """The index of the API call that this response belongs to, among the calls in the POST /v1/calls request."""
     status: int
     headers: str
     """The response headers, as lines that each end with CRLF."""
@@ -50,5 +62,8 @@ class CallResponse(Struct, array_like=True, gc=False):
 
 
 def may_share(method: str, target: str) -> bool:
-    """Return True if a shared request may carry a call to this route. A lock request must also not ask to wait."""
+    """Return True if an API call to this route may be bundled with others into POST /v1/calls.
+
+    The caller must also check that a lock request does not ask to wait.
+    """
     return target.startswith(PATHS.get(method, ()))

@@ -1,4 +1,4 @@
-"""Checks the size limits of batches and transactions, in the same way for a cluster, a file and an engine.
+"""Checks the size limits of batches and transactions, in the same way for a cluster, a file and an engine such as etcd.
 
 The limits count the bytes of the values, not the bytes of their JSON or base64 encoding.
 """
@@ -35,7 +35,10 @@ _EXCEEDED = {
         "value. Nothing was written. Combine the appends to each key into one.",
     ),
 }
-"""The limit and the error message for each total that check_transaction() computes. Nodes exchange these keys."""
+"""The limit and the error message for each byte total that check_transaction() computes.
+
+The names of the totals are sent between nodes, so they must not change.
+"""
 
 
 def check_sent(size: int) -> None:
@@ -86,7 +89,10 @@ def check_transaction(
 
 
 def too_large_error(operation: AtomicOperation, reason: InvalidValue) -> TooLarge:
-    """Return the error for a "too-large" failure. After check_transaction(), `reason.number` names the limit."""
+    """Return the error for an operation or a transaction that exceeded a size limit.
+
+    If check_transaction() found the failure, `reason.number` holds the name of the limit.
+    """
     if reason.number is None and isinstance(operation.action, AppendAction):
         limit = operation.action.bytes_max
         detail = "Value too large: after the append, the value would have more than {:,} bytes. Nothing was written."

@@ -1,4 +1,4 @@
-"""The pages in which a node sends a snapshot, and the resolution of transactions that the snapshot caught midway."""
+"""The pages in which a node sends a snapshot, and the handling of transactions that were running when it was taken."""
 
 from __future__ import annotations
 
@@ -19,17 +19,20 @@ class SnapshotPage(Struct, frozen=True):
     next: bytes | None
     """The key after which the next page starts, or None on the last page."""
     values: int
-    """How many stored values the page covers, including those that the caller may not read. Used to report progress."""
+    """How many stored values the snapshot page covers, including those hidden from the caller. Used for progress."""
     lacks: list[str]
-    """A description, for people, of each kind of data that was omitted from the page."""
+    """Human-readable descriptions of the kinds of data that were left out of this page of the snapshot."""
 
 
 class SnapshotIntentResolver:
-    """Replaces each transaction intent in a snapshot with the old or the new value, according to the outcome.
+    """Completes or rolls back, within a snapshot, the transactions that were running when the snapshot was taken.
 
-    Transaction records sort before user keys, so the resolver has seen a transaction's record by the time it meets the
-    intents. Each record must be read only once. A second read could reach other replicas and see an outcome that was
-    still being written, and the backup would then contain half of a transaction.
+    Such a transaction has left provisional records (intents) on its keys. Each intent is replaced with the new value if
+    the transaction committed, and otherwise with the old one.
+
+    The records that store the transactions' outcomes sort before user keys, so they are seen before the intents. Each
+    of those records must be read only once. A second read could reach other replicas and see an outcome that was still
+    being written, and the backup would then contain half of a transaction.
     """
 
     def __init__(self, snapshot_ms: int) -> None:
@@ -37,7 +40,10 @@ class SnapshotIntentResolver:
         self._outcomes: dict[bytes, TxnOutcome | None] = {}
 
     def resolve(self, entries: Iterable[SnapshotEntry]) -> Iterator[SnapshotEntry]:
-        """Yield the entries with their intents resolved, leaving out transaction records and expired values."""
+        """Yield a snapshot's entries, with the committed value for each key that a transaction had locked.
+
+        Expired values, and the internal records of transactions' outcomes, are left out.
+        """
         for found in entries:
             if found.key.startswith(TXN_RECORD_PREFIX):
                 self._outcomes[found.key] = txn_record_of(found.to_record(found.version)).outcome

@@ -34,9 +34,9 @@ class SlowMember(msgspec.Struct, frozen=True):
     member: str
     cause: SlowCause
     detail: str
-    """A sentence that states the measurement behind the diagnosis."""
+    """A sentence that states the measurement which shows why a member is slow."""
     advice: str
-    """What an operator can do about the cause."""
+    """What an operator can do about the cause of a member's slowness."""
 
 
 class StatsReport(msgspec.Struct, frozen=True):

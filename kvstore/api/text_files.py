@@ -1,4 +1,4 @@
-"""Reads the text files that users supply, such as settings, tokens and certificates.
+"""Reads the text files that users supply, such as settings, access tokens and certificates.
 
 The functions tolerate what editors, Windows and crashed programs leave behind: byte order marks, UTF-16, CRLF line
 endings and a truncated last character. The message of a ValueError is a clause about the file, which the caller appends

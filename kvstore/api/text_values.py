@@ -1,8 +1,8 @@
 """Parsers for the values of settings, whether they come from flags, environment variables or files.
 
 The parsers accept any spelling that is unambiguous, including the stray quotes and whitespace that shells, Docker and
-systemd pass on. For other input they raise ValueError. The message is a noun phrase that describes valid input, so that
-the caller can append it to its own text, as in "X is invalid: it must be ...".
+systemd pass on. For other input they raise ValueError. The message is a clause such as "the value must be true or
+false", which the caller appends to the name of the invalid setting.
 """
 
 from __future__ import annotations
@@ -119,8 +119,8 @@ def switch(text: str) -> bool:
 def any_path(text: str) -> Path:
     """Parse a path, which may contain any character except NUL. `~` stands for the home directory.
 
-    If a file exists under the literal text, including any quotes, that file is used. An earlier run may have created
-    it.
+    Surrounding quotes are removed, unless a file exists under the literal text. The program may have created such a
+    file when it was started earlier.
     """
     if text and os.path.exists(text):
         return Path(text)

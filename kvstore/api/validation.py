@@ -1,8 +1,10 @@
-"""Validates the parameters of a request. The HTTP server and the file and engine backends share these checks.
+"""Validates the parameters of a request. The HTTP server and the client's file and engine backends share these checks.
 
 Each function raises BadRequest, or a subclass of BadRequest, if its input is invalid. Most functions return the
-validated value. A check that can reject one operation of a batch also attaches the message that an older release used,
-because that message is part of a stored fingerprint (see idempotency/legacy_messages.py).
+validated value.
+
+A check that can reject one operation of a batch also attaches the wording that an older release used. That wording is
+part of a stored hash by which retries are recognised (see idempotency/legacy_messages.py).
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
 
 NAMED_COUNTS = get_args(get_args(Count)[1])
-"""The words that `r` and `w` accept in place of a number: one, quorum and all."""
+"""The words that the quorum parameters `r` and `w` accept in place of a number: one, quorum and all."""
 
 _COUNTER_BOUND = 10**DIGITS_MAX
 """The smallest number that has too many digits for a counter."""

@@ -155,7 +155,11 @@ class Authority:
         return Issued(name, *self._files(name), hosts, until)
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
-        """Return the CA's key identifier, preferring the one in its certificate because tools derive it differently."""
+        """Return the identifier of the CA's key, to put into an issued certificate.
+
+        The identifier in the CA's own certificate is preferred to a computed one, because tools compute it in different
+        ways.
+        """
         with suppress(x509.ExtensionNotFound, *pem.MALFORMED):
             own = self._certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
             return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)

@@ -154,7 +154,10 @@ def names_of(certificate: x509.Certificate) -> list[str]:
 
 
 def allows_usage(certificate: x509.Certificate, usage: x509.ObjectIdentifier) -> bool:
-    """Return True if a certificate allows SERVER_AUTH or CLIENT_AUTH. Without extended key usages, it allows both."""
+    """Return True if a certificate allows the given usage, either TLS server or TLS client authentication.
+
+    A certificate without extended key usages allows both.
+    """
     with suppress(x509.ExtensionNotFound):
         return usage in certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     return True

@@ -1,11 +1,12 @@
-"""Finds the keys that differ between two replicas, by comparing hash tree roots, then leaves, then rows.
+"""Finds the keys that differ between two replicas, by comparing their hash trees (Merkle trees).
 
-The module contains both sides of a comparison: the node that sends the requests, and the peer that replies.
+A comparison checks the roots, then the leaves, then the rows under the leaves that differ. The module contains both
+sides: the node that sends the requests, and the peer that replies.
 
-Under load some leaves always differ, briefly, while a write is on its way to the other replica. Listing the rows of a
-leaf forces the journalled writes into the main table (storage/sqlite/journals/state_journal.py), which would then
-happen many times a second for no benefit. So the leaves are compared again for as long as each check at least halves
-the number that differ, and rows are listed only for the leaves that differed every time.
+Under load some leaves always differ briefly, while a write is on its way to the other replica. Listing their rows would
+be costly and useless, because it forces journalled writes into the main table
+(storage/sqlite/journals/state_journal.py). So the leaves are checked again, as long as each check at least halves the
+number that differ. Rows are listed only for the leaves that differed every time.
 
 A reply is sent only after the data that it describes is on disk, so a peer never learns of a record that a power
 failure could still undo.
@@ -46,40 +47,47 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary, StorageError
 
 ROWS_MAX = 2_000
-"""The maximum number of rows in one comparison reply, which is 2 MiB with the longest keys. Later comparisons find the
-remaining rows.
+"""The maximum number of rows in one reply of an anti-entropy comparison, which is 2 MiB with the longest keys.
+
+Later comparisons find the remaining rows.
 """
 CONCURRENT_RUNS = 4
-"""The maximum number of leaf ranges that are compared with one peer at the same time."""
+"""The maximum number of ranges of hash tree leaves that are compared with one peer at the same time."""
 RECHECK_DELAY_S = 0.25
 """The delay between two checks of the hash tree leaves. Most writes that were in flight arrive within this time."""
 LEAF_CHECKS_MAX = 5
-"""The maximum number of times that leaves are checked. A leaf with constantly written keys differs every time."""
+"""The maximum number of times that anti-entropy checks a differing hash tree leaf before it lists the leaf's rows.
+
+A limit is needed because a leaf whose keys are written constantly differs every time.
+"""
 MANY_LEAVES = LEAVES // 4
-"""If more leaves than this differ per partition on average, the leaves are not checked again. That many differences
-mean that data is missing, and not only that writes are in flight.
+"""If more hash tree leaves than this differ per partition on average, their rows are compared without a second check.
+
+That many differences mean that data is missing, and not only that writes are in flight.
 """
 PARTITIONS_PER_GROUP = 16
-"""The number of partitions whose leaves are rechecked together.
+"""The number of partitions whose hash tree leaves are compared with a peer's together.
 
-Grouping lets the partitions share the delay between checks. The group is limited because its differences may already
-fill a batch.
+Differing leaves are checked again after a delay, and the partitions of a group share that delay. The group is small
+because its differences may already be all that can be repaired in one batch.
 """
 KEYS_PER_BATCH = 5_000
 """The approximate number of differing keys at which a comparison stops, so that those keys can be repaired first."""
 OnHigherWatermark = Callable[[int, int], None]
-"""A callback that receives (partition, watermark) when another replica has a higher GC watermark than this node."""
+"""A callback for when another replica has purged tombstones up to a higher ballot (GC watermark) than this node.
+
+The callback receives the partition and that watermark.
+"""
 log = structlog.get_logger()
 
 
 @dataclass(slots=True)
 class ComparisonResult:
-    """The differences that one comparison with a peer found."""
+    """The keys and partitions that one anti-entropy comparison found to differ between this node and a peer."""
 
     differences: list[Difference] = field(default_factory=list)
     incomplete: set[int] = field(default_factory=set)
-    """The partitions whose root hashes differ but that were not fully compared, for example because the batch was full.
-    """
+    """The partitions that differ from the peer's but were not fully compared, usually because too many keys differ."""
 
 
 class ReplicaComparer:
@@ -121,7 +129,10 @@ class ReplicaComparer:
         return found
 
     async def _compare_roots(self, session: PeerSession, partitions: Sequence[int]) -> RootsCompared | None:
-        """Exchange root hashes and GC watermarks with the peer. Return None if the peer rejects or does not reply."""
+        """Exchange each partition's hash tree root and tombstone GC watermark with the peer.
+
+        Return None if the peer rejects the request or does not reply.
+        """
         services = self._services
         watermarks: Mapping[int, int] = services.watermarks.gc_watermarks
         differed = self._stats.differing.get(session.node_id)
@@ -143,7 +154,7 @@ class ReplicaComparer:
     async def _persistently_differing_leaves(
         self, session: PeerSession, partitions: Sequence[int], checks_max: int
     ) -> dict[int, set[int]]:
-        """Return, by partition, the leaves that differ from the peer's in every one of up to `checks_max` checks.
+        """Return, by partition, the hash tree leaves that differ from the peer's in each of up to `checks_max` checks.
 
         A partition is left out if the peer does not reply for it in the first check.
         """
@@ -163,7 +174,10 @@ class ReplicaComparer:
         return differing
 
     async def _differing_leaves(self, session: PeerSession, partitions: Sequence[int]) -> dict[int, set[int]]:
-        """Return, by partition, the leaves that differ from the peer's now. Omit partitions that get no reply."""
+        """Return, by partition, the hash tree leaves that differ from the peer's now.
+
+        Omit partitions that get no reply.
+        """
         trees = self._services.trees
         differing = {}
         for partition in partitions:
@@ -177,7 +191,7 @@ class ReplicaComparer:
     async def _compare_rows(
         self, session: PeerSession, leaves: Iterable[int], watermark: int, found: list[Difference]
     ) -> bool:
-        """Append the differing keys of the given leaves to `found`. Return True if the leaves were fully compared."""
+        """Append to `found` the keys that differ under the given hash tree leaves. Return True if all were compared."""
         now_ms = self._services.context.ballots.now_ms()
         is_complete = True
 
@@ -192,7 +206,7 @@ class ReplicaComparer:
         return is_complete
 
     async def _compare_run(self, session: PeerSession, first: int, count: int) -> tuple[list[Difference], bool]:
-        """Return the differing keys in `count` leaves starting at `first`, and whether that list is complete."""
+        """Return the keys that differ in `count` hash tree leaves from `first` on, and whether the list is complete."""
         try:
             own = await self._read_rows(first, count)
         except StorageError as error:
@@ -212,7 +226,7 @@ class ReplicaComparer:
     # -- replying to a peer's comparison -----------------------------------------------------------------------
 
     def handle(self, request: CompareRequest, respond: Respond, token: int) -> None:
-        """Handle one request of a comparison that a peer runs, and send the reply through `respond(token, reply)`."""
+        """Handle a peer's request to compare hash trees or rows, and send the reply through `respond(token, reply)`."""
         try:
             reason = self._rejection_reason(request)
         except ValueError as error:
@@ -288,10 +302,12 @@ class ReplicaComparer:
     # -- used by both sides ------------------------------------------------------------------------------------
 
     async def _read_rows(self, first: int, count: int) -> dict[int, RowSummary]:
-        """Return the stored records of `count` leaves starting at `first`, indexed by digest. Raises StorageError.
+        """Return the stored records under `count` hash tree leaves starting at `first`, indexed by their digests.
 
-        All earlier writes are on disk before the read starts. If a leaf's hash sum does not match its rows, the leaf is
-        rebuilt. Otherwise that leaf would differ in every comparison without any differing key being found.
+        All earlier writes are on disk before the read starts. Raises StorageError if the read fails.
+
+        If a leaf's checksum does not match its rows, the leaf is rebuilt. Otherwise that leaf would differ in every
+        comparison without any differing key being found.
         """
         trees = self._services.trees
         commits = self._services.commits

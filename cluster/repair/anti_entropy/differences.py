@@ -19,9 +19,9 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 
 RUN_LEAVES = 16
-"""The maximum number of leaves compared in one request: about 1,000 keys, given a million keys in 64 partitions."""
+"""The most hash tree leaves that one request compares: about 1,000 keys, given a million keys in 64 partitions."""
 GAP_LEAVES = 3
-"""The maximum number of equal leaves between two differing ones that are compared too, in order to save a request."""
+"""Two differing hash tree leaves are compared in one request if at most this many equal leaves lie between them."""
 
 
 class Difference(NamedTuple):
@@ -48,7 +48,7 @@ def ballot_of(row: RowSummary | None) -> int:
 
 
 def rows_by_digest(rows: Iterable[RowSummary]) -> dict[int, RowSummary]:
-    """Index rows by their hash tree digest. Skip rows that hold only a promise and no record."""
+    """Index rows by their hash tree digest. Skip rows that hold only a Paxos promise and no record."""
     return {digest(row.key, row.ballot, row.fences): row for row in rows if row.ballot != NONE}
 
 
@@ -70,8 +70,8 @@ def find_differing_rows(
 def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bool:
     """Return True if a key differs only because one replica has purged its tombstone and the other has not yet.
 
-    An expired value counts as a tombstone. `watermark` is the higher of the two replicas' GC watermarks. Repairing such
-    a key would only bring back a tombstone that has to be purged again.
+    Repairing such a key would only bring back a tombstone that has to be purged again. An expired value counts as a
+    tombstone. `watermark` is the highest ballot up to which either replica has purged tombstones.
     """
     row = difference.local or difference.remote
     if row is None or (difference.local is not None and difference.remote is not None) or row.ballot > watermark:
@@ -82,7 +82,7 @@ def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bo
 
 
 def leaf_runs(leaves: Iterable[int]) -> list[tuple[int, int]]:
-    """Group differing leaves into (first leaf, count) ranges within a partition, each compared with one request."""
+    """Group a partition's differing hash tree leaves into (first leaf, count) ranges, one for each request."""
     found: list[tuple[int, int]] = []
     for leaf in sorted(leaves):
         if found:

@@ -26,26 +26,36 @@ from kvstore.cluster.runtime.tasks import call_safely
 INTERVAL_S = 5.0
 """The default time between two anti-entropy comparisons with the same peer."""
 SILENT_INTERVALS = 2.5
-"""The number of intervals (plus SILENT_S) that a node waits for a peer with a lower id to start a comparison. After
-that the node starts the comparison itself.
+"""How many anti-entropy intervals a node waits for a peer to start their comparison, before starting it itself.
+
+The peer with the lower node id normally starts. SILENT_S is added to the wait.
 """
 SILENT_S = 5.0
-"""The time that is added to SILENT_INTERVALS, so that a short interval does not make a slow peer look silent."""
-SKIPPED_INTERVALS_MAX = 12
-"""The maximum number of intervals for which a peer is skipped after comparisons that could repair no differing key.
+"""Extra time that a node waits for a peer to start an anti-entropy comparison, in addition to SILENT_INTERVALS.
 
-Meanwhile the peer may start a comparison itself. That helps if it can fetch records that this node cannot send.
+With a short interval, a slow peer would otherwise look as if it had stopped.
+"""
+SKIPPED_INTERVALS_MAX = 12
+"""The most anti-entropy intervals for which a node skips a peer after it has failed to repair any key that differs.
+
+Meanwhile the peer may start a comparison itself. That helps if the peer can fetch records that this node cannot send.
 """
 FAILED_ATTEMPTS_MAX = 3
-"""A requested repair gives up after this many consecutive comparisons that repaired nothing."""
+"""A requested repair of a partition gives up after this many replica comparisons in a row that repaired nothing."""
 log = structlog.get_logger()
 
 
 class AntiEntropy:
-    """Schedules this node's comparisons with its peers, repairs the differences, and serves requested repairs."""
+    """Runs anti-entropy: regularly compares this node's data with its peers', and repairs the keys that differ.
+
+    The class also repairs a single partition on request.
+    """
 
     def __init__(self, services: NodeServices, interval_s: float, on_higher_watermark: OnHigherWatermark) -> None:
-        """Set up anti-entropy. `on_higher_watermark` is called when a peer has a higher GC watermark than this node."""
+        """Set up anti-entropy.
+
+        `on_higher_watermark` is called when a peer has purged newer tombstones than this node.
+        """
         self._services = services
         self._interval_s = interval_s
         self._clock = services.context.clock
@@ -94,7 +104,7 @@ class AntiEntropy:
         self._services.tasks.spawn(self._compare_with(node_id), "compare with a peer")
 
     def _is_silent(self, node_id: int) -> bool:
-        """Return True if a peer that should start the comparisons with this node has not done so for too long."""
+        """Return True if a peer that should start anti-entropy comparisons with this node has been silent too long."""
         last_s = self.stats.last_request_s.get(node_id, self._started_s)
         return self._clock.monotonic_s() - last_s > SILENT_INTERVALS * self._interval_s + SILENT_S
 

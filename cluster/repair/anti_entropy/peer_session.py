@@ -13,7 +13,7 @@ from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
 REPLY_TIMEOUT_S = 10.0
 """The timeout of an anti-entropy request. It is long because the replica may have to read thousands of rows."""
 MISSED_REPLIES_MAX = 16
-"""A comparison with a peer is abandoned after this many consecutive requests get no reply."""
+"""An anti-entropy comparison with a peer is abandoned after this many consecutive requests get no reply."""
 RECORD_OVERHEAD_BYTES = 80
 """The estimated size of a request and its reply without the key and the value: ballots, tags and the request number."""
 CompareRequest = CompareRoots | CompareLeaves | CompareEntries
@@ -47,7 +47,7 @@ class PeerSession:
         return reply
 
     async def send_remote(self, request: ReadRecord | Accept) -> PeerResult:
-        """Send a read or an accept to the peer's replica, and return the reply."""
+        """Send a Paxos read or accept request to the peer's replica, and return the reply."""
         reply = await self._send(request)
         self.counters.record_bytes += (
             RECORD_OVERHEAD_BYTES + len(request.key) + _value_bytes(request) + _value_bytes(reply)
@@ -55,7 +55,7 @@ class PeerSession:
         return reply
 
     async def send_local(self, request: ReadRecord | Accept) -> PeerResult:
-        """Send a read or an accept to this node's own replica through the transport, and return the reply."""
+        """Send a Paxos read or accept to this node's own replica through the transport, and return the reply."""
         return await send_request(
             self._context.transport, self._own_id, self._context.for_epoch(self._epoch, request), REPLY_TIMEOUT_S
         )

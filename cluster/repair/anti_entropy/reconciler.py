@@ -47,9 +47,9 @@ BUSY_PROTOCOL_RUNS = 16
 BUSY_PAUSE_S = 0.05
 """The pause before each repair batch while this node is busy with client requests."""
 CONCURRENT_CLEARINGS = 16
-"""The maximum number of concurrent proposals that clear abandoned promises."""
+"""The most consensus rounds that anti-entropy runs at once for keys whose repair an abandoned Paxos promise blocks."""
 CLEARING_S_MAX = 15.0
-"""The time after which no more proposals are started to clear promises.
+"""How long anti-entropy keeps starting consensus rounds for keys whose repair an abandoned Paxos promise blocks.
 
 The limit matters if the primaries of many keys do not reply. The next comparison handles the remaining keys.
 """
@@ -101,7 +101,10 @@ class Reconciler:
             await asyncio.sleep(BUSY_PAUSE_S)
 
     async def _clear_promises(self, session: PeerSession, blocked: dict[bytes, Record]) -> set[bytes]:
-        """Run a proposal for each key whose repair was rejected because of a promise. Return the keys that failed."""
+        """Run a full consensus round for each key whose repair a replica rejected, having promised a higher ballot.
+
+        Return the keys for which that failed too.
+        """
         clock = self._services.context.clock
         topology = self._services.topology()
         deadline_s = clock.monotonic_s() + CLEARING_S_MAX
@@ -131,9 +134,12 @@ class _KeyRepair:
         self._difference = difference
         self.key = difference.key
         self.record: Record | None = None
-        """The newer of the two records, once it has been read."""
+        """The newer of the two replicas' records for the key under repair, once it has been read."""
         self.outcome: _RepairOutcome | None = None
-        """The result of the repair. It stays None if the replica rejected the record because of a higher promise."""
+        """The result of repairing the key.
+
+        It stays None if the replica rejected the record, having promised a higher ballot.
+        """
 
     async def run(self) -> None:
         """Read the key from both replicas again and, if neither has changed, repair the one that is behind."""
@@ -215,9 +221,10 @@ def _is_unchanged(reply: RecordReply, row: RowSummary | None) -> bool:
 
 
 def _yielded_to_stale_promise(refused: Refused, record: Record, promised: int) -> bool:
-    """Return True if a weak record was rejected only to protect a strong write that is not actually running.
+    """Return True if a replica rejected a weak write only because of a Paxos promise that no strong write is using.
 
-    `promised` is the promise that the comparison saw earlier. If the replica's promise is still that ballot, no strong
-    write is using it. It was prepared in advance for a later write, and the key's newer record has made it obsolete.
+    `promised` is the promise that the anti-entropy comparison saw earlier. If the replica still has that same promise,
+    no strong write is running. The promise was made in advance for a later write, and the key's newer record has made
+    it obsolete.
     """
     return record.weak and refused.ballot < record.ballot >= refused.promised == promised

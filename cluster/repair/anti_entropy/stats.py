@@ -20,7 +20,7 @@ class RepairTotals:
     keys_sent: int = 0
     """The number of records that this node sent to its peers and that the peers accepted."""
     keys_cleared: int = 0
-    """The number of keys that were repaired by a full proposal, because a promise blocked the plain accept."""
+    """The number of keys whose repair needed a full consensus round, because a replica had promised a higher ballot."""
     comparing_bytes: int = 0
     """The encoded size of the hash sums, digests and row summaries that were sent and received."""
     record_bytes: int = 0
@@ -67,7 +67,10 @@ class AntiEntropyStats:
         self._own_id = own_id
         self.totals = RepairTotals()
         self.differing: dict[int, set[int]] = {}
-        """The partitions that differed at the last comparison, by peer id. A peer has no entry before its first one."""
+        """The partitions that differed at the last comparison with each peer, by node id.
+
+        Peers not yet compared are missing.
+        """
         self.compared_s: dict[int, float] = {}
         """The monotonic time of the last comparison with each peer, by node id."""
         self.last_request_s: dict[int, float] = {}
@@ -102,9 +105,10 @@ class AntiEntropyStats:
 
     @property
     def last_round_s(self) -> float | None:
-        """Return the monotonic time since which every peer that shares a partition with this node has been compared.
+        """Return the monotonic time of the oldest among this node's latest anti-entropy comparisons with each peer.
 
-        Return None if some peer has not been compared yet, or if there is no such peer.
+        Only peers that share a partition with this node count. Return None if one of them has not been compared yet, or
+        if there is no such peer.
         """
         peers = {node_id for member in self._topology().members if self.shared_partitions(node_id := member.node_id)}
         times = [self.compared_s.get(node_id) for node_id in peers - {self._own_id}]

@@ -1,6 +1,6 @@
 """Drives tombstone garbage collection for the partitions of which this node is the first healthy replica.
 
-The package's __init__.py describes the four steps (raise a barrier, compare, confirm, purge) and why each is needed.
+The package's __init__.py describes the four steps of the protocol, and why each is needed.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ PURGE_AFTER_S = 180.0
 PASS_INTERVAL_S = 10.0
 """The average time between two tombstone GC passes over the partitions."""
 REPLY_TIMEOUT_S = 5.0
-"""How long the collector waits for a member to raise or confirm a barrier."""
+"""How long tombstone GC waits for a member to reply about its barrier, the guard against old writes before a purge."""
 PURGE_TIMEOUT_S = 30.0
-"""The timeout of a purge request. It is long because a replica may delete thousands of rows before it replies."""
+"""The timeout of a request to purge tombstones. It is long because a replica may delete thousands of rows first."""
 FULL_PASS_EVERY = 30
 """One in this many GC passes also covers the partitions in which this node has nothing to purge, because other replicas
 may still hold tombstones there.
@@ -39,11 +39,14 @@ log = structlog.get_logger()
 
 
 class _GcBlocked(Exception):
-    """The GC watermark cannot be raised in this pass. The message says why."""
+    """Tombstone GC cannot purge a partition's tombstones in this pass. The message says why."""
 
 
 class TombstoneCollector:
-    """Periodically raises the GC watermarks of the partitions that this node leads, and has their tombstones purged."""
+    """Periodically has old tombstones purged in the partitions of which this node is the first healthy replica.
+
+    It does so by raising each partition's GC watermark, the ballot up to which tombstones may be purged.
+    """
 
     def __init__(
         self, services: NodeServices, comparer: ReplicaComparer, purge_after_s: float, clock_offset_max_s: float
@@ -60,7 +63,7 @@ class TombstoneCollector:
         self._passes = 0
         self._purgeable_at_start_s = services.context.clock.monotonic_s() - max(purge_after_s - clock_offset_max_s, 0.0)
         self.blocked_by: dict[int, str] = {}
-        """Why the last attempt to raise the GC watermark failed, for each blocked partition that this node leads."""
+        """Why the last attempt to purge tombstones failed, for each partition whose GC this node drives."""
 
     async def run(self) -> None:
         """Run tombstone GC passes periodically until cancelled."""
@@ -72,7 +75,7 @@ class TombstoneCollector:
                 log.exception("Tombstone GC pass failed; the next pass will retry")
 
     async def run_pass(self) -> None:
-        """Try once to raise the GC watermark of each partition of which this node is the first healthy replica."""
+        """Try once to purge the old tombstones in each partition of which this node is the first healthy replica."""
         services = self._services
         services.replica.barriers.expire(services.context.clock.monotonic_s())
         self._passes += 1
@@ -95,7 +98,10 @@ class TombstoneCollector:
             log.info("Purged tombstones", rows=purged)
 
     def watermark_age_s(self, partition: int) -> float | None:
-        """Return the age of a partition's GC watermark in seconds, or None if the partition has no watermark yet."""
+        """Return the age in seconds of a partition's GC watermark, the point up to which tombstones have been purged.
+
+        Return None if the partition has no watermark yet.
+        """
         watermark = self._services.watermarks.gc_watermarks.get(partition)
         return (
             None
@@ -104,22 +110,27 @@ class TombstoneCollector:
         )
 
     def highest_before_start(self) -> int:
-        """Return an upper bound of the GC watermarks that this node can have confirmed before it started.
+        """Return the highest ballot up to which this node can have agreed to purge tombstones before it last started.
 
-        A restart loses the committed barriers, but the other replicas may still purge up to such a watermark.
+        A restart makes the node forget such agreements (its committed barriers), but the other replicas may still purge
+        up to that ballot.
         """
         context = self._services.context
         return context.ballots.ballot_at_age(int((context.clock.monotonic_s() - self._purgeable_at_start_s) * 1000))
 
     def _next_watermark(self) -> int | None:
-        """Return the ballot to raise a GC watermark to. It contains the node id, so no two nodes pick the same one."""
+        """Return the next GC watermark, the ballot up to which tombstones are old enough to be purged.
+
+        The ballot contains the node id, so no two nodes pick the same one.
+        """
         ms = self._services.context.ballots.now_ms() - int(self._purge_after_s * 1000)
         return ballot_of(ms, 0, self._services.node_id) if ms > EPOCH_MS else None
 
     async def _raise_watermark(self, partition: int, node_ids: tuple[int, ...], is_full_pass: bool) -> int:
-        """Raise a partition's GC watermark if there is anything to purge. Return the number of rows purged locally.
+        """Purge a partition's old tombstones, if any, on all replicas. Return the number of rows purged locally.
 
-        Raises _GcBlocked if the watermark cannot be raised now.
+        This raises the GC watermark, the ballot up to which tombstones are purged. Raises _GcBlocked if that is not
+        possible now.
         """
         services = self._services
         watermark = self._next_watermark()
@@ -150,9 +161,9 @@ class TombstoneCollector:
             raise _GcBlocked(f"{', '.join(unavailable)} cannot take part in tombstone GC (down or unhealthy)")
 
     async def _send_barrier_request(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
-        """Raise or confirm the GC barrier on all members, and return the number of purgeable rows that they report.
+        """Ask all members to raise or confirm a barrier, which guards against old writes while tombstones are purged.
 
-        Raises _GcBlocked unless every member agrees.
+        Return the number of purgeable rows that the members report. Raises _GcBlocked unless every member agrees.
         """
         purgeable = 0
         for node_id, reply in (await self._broadcast(members, request, REPLY_TIMEOUT_S)).items():
@@ -166,7 +177,7 @@ class TombstoneCollector:
         return purgeable
 
     async def _compare(self, node_id: int, partition: int, watermark: int) -> None:
-        """Compare a partition with another replica. Raises _GcBlocked unless both are identical up to `watermark`."""
+        """Compare a partition with another replica. Raises _GcBlocked if they differ in a key as old as `watermark`."""
         services = self._services
         name = self._name(node_id)
         found = await self._comparer.find_differences(
@@ -191,7 +202,8 @@ class TombstoneCollector:
     async def _purge(self, node_ids: tuple[int, ...], purge: Purge) -> int:
         """Tell all replicas to purge their tombstones, and return the number of rows that this node purged.
 
-        A replica that misses the request keeps its committed barrier, and learns the watermark from anti-entropy.
+        A replica that misses the request keeps rejecting writes that old, and purges once anti-entropy tells it how far
+        the others have purged.
         """
         rows = 0
         for node_id, reply in (await self._broadcast(node_ids, purge, PURGE_TIMEOUT_S)).items():

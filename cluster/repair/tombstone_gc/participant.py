@@ -1,4 +1,4 @@
-"""Handles the barrier and purge requests that a member receives during tombstone garbage collection (GC)."""
+"""A member's side of tombstone garbage collection (GC): it guards against late old writes, then purges tombstones."""
 
 from __future__ import annotations
 
@@ -17,16 +17,19 @@ MEMBERSHIP_CHANGING = "a membership change is in progress"
 OldestVersions = Mapping[str, Callable[[int], int | None]]
 """Maps each kind of pending work, such as "a hint", to a function that returns its oldest version in a partition.
 
-The function returns None if the partition has no such work. The GC watermark must stay below these versions.
+The function returns None if the partition has no such work. Tombstone GC may purge only tombstones older than all these
+versions.
 """
 log = structlog.get_logger()
 
 
 class GcParticipant:
-    """A member's side of tombstone GC: it raises and confirms barriers, and purges tombstones on request.
+    """A member's side of tombstone GC, which raises barriers and purges tombstones on request.
 
-    A reply is sent only after all earlier writes are on disk, so that a power failure cannot undo the state that the
-    replicas were compared in.
+    A barrier is a temporary guard against writes as old as the tombstones that are about to be purged.
+
+    A reply is sent only after all earlier writes are on disk, so that a power failure cannot undo the state in which
+    the replicas were compared.
     """
 
     def __init__(self, services: NodeServices, oldest_versions: OldestVersions) -> None:
@@ -36,7 +39,7 @@ class GcParticipant:
         self._space_reclaimer = SpaceReclaimer(services.engine, services.commits, services.tasks)
         self._purging: set[int] = set()
         self.purged = 0
-        """The number of rows that this node has purged since it started."""
+        """The number of rows that tombstone GC has purged on this node since the node started."""
 
     def handle(self, request: RaiseBarrier | ConfirmBarrier | Purge, respond: Respond, token: int) -> None:
         """Handle one step of tombstone GC, and send the reply through `respond(token, reply)`."""
@@ -55,11 +58,11 @@ class GcParticipant:
             self._services.tasks.spawn(self._purge(request, respond, token), "purge")
 
     def adopt_watermark(self, partition: int, watermark: int) -> None:
-        """Adopt a higher GC watermark that another replica of the partition has reported.
+        """Catch up with another replica that has purged tombstones up to a higher ballot (its GC watermark).
 
-        If this replica has a committed barrier for the watermark, it purges as if it had received the purge request.
-        Otherwise it only raises its watermark, which marks its absent keys as purged, and keeps its tombstones until
-        the next watermark.
+        If this replica had already agreed to that purge by committing its barrier, it purges as if it had received the
+        request. Otherwise it only raises its own watermark, which marks its absent keys as purged. Its tombstones then
+        stay until the next purge.
         """
         if watermark <= self._services.watermarks.gc_watermarks.get(partition, NONE) or partition in self._purging:
             return
@@ -71,7 +74,11 @@ class GcParticipant:
             self._services.replica.partitions.raise_watermark(partition, watermark)
 
     def note_undelivered_write(self, partition: int, version: int) -> None:
-        """Record a new hint or displaced write. It breaks an open GC barrier at or above the write's version."""
+        """Tell tombstone GC about a write that this node has stored for later delivery (a hint or a displaced write).
+
+        If a purge up to the write's version or beyond is being prepared, the write breaks its open barrier, which
+        cancels that purge.
+        """
         if self._barriers.is_active:
             self._barriers.note_write(partition, version, "a write older than the GC watermark awaits delivery")
 
@@ -124,7 +131,7 @@ class GcParticipant:
         return BarrierReply(True)
 
     def _blocking_reason(self, partition: int, watermark: int) -> str | None:
-        """Return why this member cannot allow a GC watermark, such as a broken barrier or an old hint, or None."""
+        """Return why this member cannot allow tombstones up to `watermark` to be purged, such as an old hint."""
         services = self._services
         reason = self._barriers.failure_reason(partition, watermark)
         if reason is not None:

@@ -1,4 +1,4 @@
-"""Pure functions that decide how far the GC watermark can safely be raised."""
+"""Pure functions that decide up to which ballot (the GC watermark) tombstones can safely be purged."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ MARGIN_S = 10.0
 def shortest_purge_after_s(clock_offset_max_s: float) -> float:
     """Return the lowest allowed setting for the age at which tombstones are purged.
 
-    Safety does not depend on this limit. It only ensures that almost no running operation is as old as the GC
-    watermark, so that requests are not rejected because of it. The clock offset counts twice, because two clocks can be
-    off in opposite directions.
+    Safety does not depend on this limit. Writes older than the purged tombstones are rejected, and the limit only
+    ensures that almost no running request is that old. The clock offset counts twice, because two clocks can be off in
+    opposite directions.
     """
     return REQUEST_TIMEOUT_S_MAX + PREPARED_MS_MAX / 1000 + 2 * clock_offset_max_s + MARGIN_S
 
 
 def blocks_watermark(copies: Iterable[Record | RowSummary | None], watermark: int) -> bool:
-    """Return True if a key that differs between replicas prevents raising the GC watermark to `watermark`.
+    """Return True if a key that differs between replicas prevents purging tombstones up to the ballot `watermark`.
 
-    `copies` holds the key's record on each replica. The check uses the version, which is never above the ballot. A weak
-    write that was re-proposed under a ballot above the watermark can still have a version below it, and a replica that
-    has not received that write would treat it as superseded.
+    `copies` holds the key's record on each replica. The check uses each record's version, the ballot under which it was
+    first proposed. A weak write that was proposed again can have a ballot above the watermark, but a version below it.
+    A replica that has not received that write would treat it as superseded.
     """
     return any(copy is not None and NONE < copy.version <= watermark for copy in copies)

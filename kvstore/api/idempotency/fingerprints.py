@@ -1,11 +1,10 @@
-"""Decides whether a request is a retry of the request for which an idempotency record was stored.
+"""Detects retries by comparing a request's fingerprint (a hash) with the one stored for its idempotency key.
 
-The cluster, file and engine backends all use `fingerprint()`. It hashes only what the caller sent and what determines
-the effect of the write. It leaves out node settings, Python names, and delivery options (consistency level, r, w,
-timeout).
+All backends use `fingerprint()`. It hashes only what the caller sent and what determines the effect of the write. It
+leaves out node settings, Python names, and delivery options (consistency level, r, w, timeout).
 
-Every record also contains the legacy fingerprint (legacy.py), because older releases that share the store compare only
-the legacy fingerprint.
+A second fingerprint, in the format of older releases (legacy.py), is always stored too, because older releases that
+share the store compare only that one.
 """
 
 from __future__ import annotations
@@ -25,7 +24,10 @@ from kvstore.cluster.model.requests import ConditionKind
 from kvstore.errors import BadRequest, OutcomeUnknown
 
 VERSION = 1
-"""The first byte of every fingerprint. A change to the hashed fields needs a new version, and must keep the old one."""
+"""The format version of a request fingerprint (the hash that identifies a retry), which is its first byte.
+
+Hashing other fields needs a new version, and the old version must stay supported.
+"""
 
 _CONDITIONS = {
     ConditionKind.ALWAYS: "always",
@@ -43,7 +45,7 @@ def fingerprint(kind: str, *parts: object) -> bytes:
 def atomic_write_fingerprint(
     edits: Iterable[tuple[bytes, AtomicOperation]], preconditions: legacy.Preconditions | None = None
 ) -> bytes:
-    """Return the fingerprint of a single-key write or a transaction.
+    """Return the fingerprint (the hash that identifies a retry) of a single-key write or a transaction.
 
     A single-key write has the same fingerprint as a transaction that contains only that write.
     """
@@ -54,17 +56,20 @@ def atomic_write_fingerprint(
 
 
 def batch_fingerprint(operations: Sequence[values.Operation]) -> bytes:
-    """Return the fingerprint of a batch on a file or an engine, including any operations that fail validation."""
+    """Return the hash that identifies a retry of a batch on a file or an external engine such as etcd.
+
+    The hash includes any operations that fail validation.
+    """
     return fingerprint("batch", [*map(_operation_fields, operations)])
 
 
 def prefix_delete_fingerprint(prefix: bytes, after: bytes | None) -> bytes:
-    """Return the fingerprint of one page of a prefix delete on a file or an engine."""
+    """Return the hash that identifies a retry of one page of a prefix delete, on a file or an engine such as etcd."""
     return fingerprint("delete-prefix", prefix, after)
 
 
 def http_request_fingerprint(request: legacy.HttpRequest) -> bytes:
-    """Return the fingerprint of a batch, prefix delete, lock, election or vote request to a cluster."""
+    """Return the hash that identifies a retry of a cluster's batch, prefix delete, lock, election or vote call."""
     method, path, lock_token, page, body = request
     return fingerprint("http", method, ascii(path), ascii(lock_token), page, body)
 
@@ -113,28 +118,34 @@ def _operation_fields(operation: values.Operation) -> tuple[object, ...]:
 
 
 class FingerprintMatch(Enum):
-    """The result of comparing a request with an idempotency record."""
+    """Whether a request is a retry of the earlier request that used the same idempotency key."""
 
     SAME = auto()
     DIFFERENT = auto()
     UNSURE = auto()
-    """Another release stored the record, and its fingerprint depends on information that this process lacks."""
+    """It is unknown whether the request is a retry.
+
+    Another release stored the earlier request's hash, and computed it from information that this process lacks.
+    """
 
 
 class Fingerprints(NamedTuple):
-    """The current and the legacy fingerprints of one request, for comparison with a stored idempotency record."""
+    """The hashes of one request, in the current format and in that of older releases, used to detect a retry."""
 
     versioned: bytes
-    """The fingerprint that `fingerprint()` computes for the request."""
+    """The hash of the request in the current format, as `fingerprint()` computes it."""
     legacy: bytes
-    """The fingerprint that an older release computes for the request when it has the same settings as this process."""
+    """The hash that an older release computes for the request, if it has the same settings as this process."""
     other_legacy: Callable[[], Iterable[bytes]] = tuple
-    """Returns the fingerprints that an older release computes for the request when it has different settings."""
+    """A function that returns the hashes that an older release computes for the request if it has other settings."""
     is_exhaustive: bool = True
-    """False if an older release may compute a fingerprint that is in neither `legacy` nor `other_legacy`."""
+    """False if an older release may compute a hash for this request that is in neither `legacy` nor `other_legacy`."""
 
     def match(self, stored_versioned: bytes, stored_legacy: bytes) -> FingerprintMatch:
-        """Compare the request with a stored record. `stored_versioned` is empty for an older release's record."""
+        """Return whether the request is a retry, by comparing it with the hashes stored under its idempotency key.
+
+        `stored_versioned` is empty if an older release stored them.
+        """
         if stored_versioned == self.versioned or stored_legacy == self.legacy:
             return FingerprintMatch.SAME
         if stored_versioned[:1] == self.versioned[:1]:
@@ -144,7 +155,7 @@ class Fingerprints(NamedTuple):
         return FingerprintMatch.DIFFERENT if self.is_exhaustive else FingerprintMatch.UNSURE
 
     def require_same(self, stored_versioned: bytes, stored_legacy: bytes) -> None:
-        """Raise BadRequest if the stored record is for another request, or OutcomeUnknown if that is unclear."""
+        """Raise BadRequest if the idempotency key was used for another request, or OutcomeUnknown if unsure."""
         match = self.match(stored_versioned, stored_legacy)
         if match is FingerprintMatch.UNSURE:
             raise incomparable_record_error()

@@ -1,4 +1,6 @@
-"""The unversioned fingerprints of the first release that had idempotency keys. Their output must never change.
+"""Request fingerprints (hashes that identify a retry) as the first release with idempotency keys computed them.
+
+The output of these functions must never change.
 
 That release hashed the msgpack or repr() form of its internal objects. This module spells out those forms as literals,
 so that renaming a class or adding a field cannot change a fingerprint. The class and field names inside the string
@@ -22,8 +24,7 @@ from kvstore.errors import BadFence, KvstoreError, NeedsStrong, TooLarge
 
 LEVELS = ("strong", "weak", "eventual")
 DEFAULT_VALUE_LIMIT = 1 << 20
-"""The default of --value-bytes-max in the older release, which included that setting in the fingerprint of an append.
-"""
+"""The default of --value-bytes-max in an older release, which included it in the request hash of an append."""
 _USUAL_VALUE_LIMITS = (
     DEFAULT_VALUE_LIMIT,
     *(mebibytes << 20 for mebibytes in range(2, 17)),
@@ -32,9 +33,15 @@ _USUAL_VALUE_LIMITS = (
     *(count * unit << 10 for unit in (100, 10, 1) for count in range(1, 17)),
     *(halves << 19 for halves in range(3, 32, 2)),
 )
-"""The values of --value-bytes-max to try when matching an older release's record of an append, most likely first."""
+"""The values of --value-bytes-max to try, most likely first, when checking a retry of an older release's append.
+
+That release included the setting in the hash of the request, so the hash matches only with the right value.
+"""
 _HASHED_BYTES_MAX = 64 << 20
-"""The most bytes to hash while trying different value limits, which bounds the processor time for a large request."""
+"""The most bytes to hash while guessing which --value-bytes-max an older release included in a request's hash.
+
+The limit bounds the processor time for a large request.
+"""
 
 _CONDITIONS = {
     ConditionKind.ALWAYS: ("ALWAYS", 0),
@@ -51,7 +58,7 @@ Step = tuple[bytes, AtomicOperation, Mapping[str, Any]]
 
 
 class HttpRequest(NamedTuple):
-    """The fingerprinted parts of a batch, prefix delete, lock, election or vote request to a cluster."""
+    """The parts of a batch, prefix delete, lock, election or vote request that are hashed to recognise a retry."""
 
     method: str
     path: str
@@ -65,7 +72,7 @@ class HttpRequest(NamedTuple):
 
 
 def cluster_write(key: bytes, edit: AtomicOperation, preconditions: Preconditions | None, value_limit: int) -> bytes:
-    """Return the legacy fingerprint of a single-key write on a node whose --value-bytes-max was `value_limit`."""
+    """Return an older release's request hash for a single-key write, with --value-bytes-max set to `value_limit`."""
     text = "None"
     if preconditions is not None:
         text = "Preconditions(match={!r}, unmodified_since_s={!r}, none_match={!r}, modified_since_s=None)"
@@ -74,12 +81,12 @@ def cluster_write(key: bytes, edit: AtomicOperation, preconditions: Precondition
 
 
 def cluster_transaction(edits: Sequence[tuple[bytes, AtomicOperation]], value_limit: int) -> bytes:
-    """Return the legacy fingerprint of a transaction on a node whose --value-bytes-max was `value_limit`."""
+    """Return an older release's request hash for a transaction, on a node whose --value-bytes-max was `value_limit`."""
     return _hash_msgpack([(key, _edit_array(edit, value_limit)) for key, edit in edits])
 
 
 def value_limits(edits: Sequence[tuple[bytes, AtomicOperation]]) -> Sequence[int]:
-    """Return the values of --value-bytes-max to try when matching a legacy fingerprint.
+    """Return the values of --value-bytes-max that an older release may have included in the hash of a request.
 
     The result is empty if there is no append among the operations, because only appends hashed that setting.
     """
@@ -90,7 +97,7 @@ def value_limits(edits: Sequence[tuple[bytes, AtomicOperation]]) -> Sequence[int
 
 
 def cluster_request(request: HttpRequest, level: str) -> bytes:
-    """Return the legacy fingerprint of a batch, prefix delete, lock, election or vote request to a cluster.
+    """Return an older release's request hash for a batch, prefix delete, lock, election or vote request to a cluster.
 
     `level` is the consistency level of the request, or the node's default if the request has none.
     """
@@ -124,12 +131,15 @@ def cluster_request(request: HttpRequest, level: str) -> bytes:
 
 
 def engine_steps(steps: Sequence[Step]) -> bytes:
-    """Return the legacy fingerprint of a single-key write or a transaction on an engine."""
+    """Return an older release's request hash for a single-key write or a transaction on an engine such as etcd."""
     return _hash_msgpack([*map(_step_array, steps)])
 
 
 def engine_batch(steps: Sequence[Step | KvstoreError]) -> bytes:
-    """Return the legacy fingerprint of a batch on an engine, which includes the error of each invalid operation."""
+    """Return an older release's request hash for a batch on an engine such as etcd.
+
+    The hash includes the error of each invalid operation.
+    """
     arrays = (
         [step.code, message_of(step), step.fields] if isinstance(step, KvstoreError) else _step_array(step)
         for step in steps
@@ -138,12 +148,15 @@ def engine_batch(steps: Sequence[Step | KvstoreError]) -> bytes:
 
 
 def engine_batch_part() -> bytes:
-    """Return the constant legacy fingerprint in the idempotency record of each commit of a batch on an engine."""
+    """Return the constant that an older release stored as the request hash for each part of a batch.
+
+    On an engine such as etcd, a batch may be committed in several parts, each with its own idempotency record.
+    """
     return _hash_msgpack(None)
 
 
 def engine_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
-    """Return the legacy fingerprint of one page of a prefix delete on an engine."""
+    """Return an older release's request hash for one page of a prefix delete on an engine such as etcd."""
     return _hash_msgpack((prefix, after))
 
 
@@ -165,7 +178,7 @@ def _edit_array(edit: AtomicOperation, value_limit: int) -> tuple[object, ...]:
 def _action(
     action: GetAction | SetAction | AddAction | AppendAction | TouchAction, value_limit: int
 ) -> tuple[str, int, dict[str, object]]:
-    """Return the class name, the msgpack tag and the fields that an operation's action had in the older release."""
+    """Return the class name, msgpack tag and fields with which an older release encoded an operation, such as a put."""
     match action:
         case GetAction():
             return "Get", 1, {}
@@ -188,17 +201,17 @@ def _hash_msgpack(content: object) -> bytes:
 
 
 def file_operations(steps: Sequence[Step | KvstoreError], level: str) -> bytes:
-    """Return the legacy fingerprint of a put, a delete or a batch on a file at the given consistency level."""
+    """Return an older release's request hash for a put, a delete or a batch on a file, at a consistency level."""
     return _hash_text(f"[{', '.join(_operation_text(step, level) for step in steps)}]")
 
 
 def file_transaction(steps: Sequence[Step]) -> bytes:
-    """Return the legacy fingerprint of an atomic operation or a transaction on a file."""
+    """Return an older release's request hash for an atomic operation or a transaction on a file."""
     return _hash_text(f"[{', '.join(_step_texts(steps))}]")
 
 
 def file_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
-    """Return the legacy fingerprint of one page of a prefix delete on a file."""
+    """Return an older release's request hash for one page of a prefix delete on a file."""
     return _hash_text(f"({prefix!a}, {after!a})")
 
 

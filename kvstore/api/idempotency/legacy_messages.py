@@ -1,9 +1,11 @@
-"""The error messages that are part of the legacy fingerprint of a batch. These texts must never change.
+"""The error messages that an older release included in the hash of a batch. These texts must never change.
 
-On a file or an engine, the first release with idempotency keys hashed the message of each invalid operation of a batch
-(see `file_operations` and `engine_batch` in legacy.py). Every check that can reject a single get, put or delete of a
-batch therefore attaches that release's message to its error. Users never see the attached message, so the visible
-message can be reworded freely. The error's class, code and fields are hashed too, and must stay as they are.
+The hash identifies a retry of a request with an idempotency key. On a file or an engine such as etcd, the older release
+hashed the message of each invalid operation (see `file_operations` and `engine_batch` in legacy.py).
+
+Every check that can reject a single get, put or delete of a batch therefore attaches that release's message to its
+error. Users never see the attached message, so the visible message can be reworded freely. The error's class, code and
+fields are hashed too, and must stay as they are.
 
 The limits in these texts are those of the older release, and do not follow the limits of this release.
 """
@@ -25,13 +27,13 @@ RESERVED_KEY = "On an engine, keys below __kvstore/ are reserved; nothing was do
 
 
 def attach(error: Error, message: str) -> Error:
-    """Store the older release's message on an error, and return the error."""
+    """Attach to an error the wording that an older release used for it, and return the error."""
     vars(error)[_ATTRIBUTE] = message
     return error
 
 
 def message_of(error: KvstoreError) -> str:
-    """Return the message to hash for an error: the attached message, or the error's own if none is attached."""
+    """Return an error's message as an older release worded it, or its own message if no older wording is attached."""
     message: str = vars(error).get(_ATTRIBUTE, error.detail)
     return message
 
@@ -66,7 +68,7 @@ def invalid_fence_number(number: object, verb: str) -> str:
 
 
 def needs_strong(feature: str, level: str, verb: str) -> str:
-    """Return the older release's message for a "condition" or a "fence" below the strong consistency level."""
+    """Return the older release's message for a condition or a fencing token in a request below the strong level."""
     return (
         f"A {feature} holds only where a majority is asked, and this request is {level}. Nothing was {verb}; send it "
         f"at the strong level, or without the {feature}."
@@ -74,7 +76,7 @@ def needs_strong(feature: str, level: str, verb: str) -> str:
 
 
 def ttl_below_shortest_lease(ttl_ms: int, engine: str, shortest_s: float) -> str:
-    """Return the older release's message for a TTL that is shorter than an engine's shortest lease."""
+    """Return the older release's message for a TTL that is below the shortest lease of an engine such as etcd."""
     return (
         f"A ttl of {ttl_ms / 1000:g}s is not supported by this {engine}, whose shortest lease is {shortest_s:g}s; "
         "nothing was done. Ask for that, or more."
