@@ -31,13 +31,16 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The versions of the earlier writes from which an atomic operation, such as an increment, computed a value.
 
     The result of an atomic operation can have a newer version than a weak write that the operation never saw. Comparing
-    versions alone would discard that weak write. These two numbers show that it still has to be applied (see
-    cluster/model/changes.py). Older releases drop this field, and the only effect is that more weak writes count as
-    overwritten.
+    only those two versions would discard the weak write. The weak write is therefore also compared with the versions in
+    this struct. If the weak write is newer than the writes that the result was computed from, it must still be applied
+    (see cluster/model/changes.py). Older releases drop this struct, and the only effect is that more weak writes count
+    as overwritten.
     """
 
     value_version: Ballot
+    """The version of the write that gave the key its value. Changing only the TTL leaves this version unchanged."""
     root_version: Ballot
+    """The version of the latest write that replaced the key's value without reading it."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -1,13 +1,16 @@
 """Runs a synchronous call for a key on the caller's own thread, as long as nothing slow happens.
 
 Handing a call to the background event loop costs more processor time than the request itself. So if no other thread is
-making such a call on this client, the caller runs the coroutine of AsyncKeys itself, and the store sends the first
-attempt over a blocking socket. When the store needs the event loop, for a timer, a probe or a retry, it suspends the
-coroutine with `await asyncio.sleep(0)`, and the loop continues that same coroutine. Concurrent calls go to the loop
-from the start, where they are combined into fewer HTTP requests.
+making such a call on this client, the caller's thread runs the call's coroutine, and the client's backend sends the
+first attempt over a blocking socket. Concurrent calls go to the event loop from the start, where they are combined into
+fewer HTTP requests.
 
-No lock is held meanwhile, so a signal handler may use the client, and a stopped caller does not delay lease renewals.
-In return, whatever a store does before it suspends must be safe while the loop runs in another thread.
+The backend may find that it needs the event loop after all, for a timer, a liveness probe or a retry. It then suspends
+the coroutine with `await asyncio.sleep(0)`, and the event loop continues that same coroutine.
+
+The caller's thread holds no lock during the call. A signal handler may therefore use the client, and a thread that is
+paused, for example in a debugger, does not delay lease renewals. In return, whatever a backend does before it suspends
+must be safe while the event loop runs in another thread.
 """
 
 from __future__ import annotations

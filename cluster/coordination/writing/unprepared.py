@@ -1,10 +1,13 @@
 """Decides when a put with a request id (an idempotency key) may skip the Paxos prepare phase.
 
 A put that skips the prepare cannot read the key's log of request ids, so it cannot tell whether it is a duplicate. It
-must therefore never be ordered after another attempt of the same request. Three rules ensure that:
+must therefore never be ordered after another attempt of the same request. Request ids and ballots both contain a
+timestamp, and three rules use these timestamps:
 
-1. Only the key's owner skips the prepare. The owner is the first node of the replica set, while no members change.
-2. The owner does so only the first time that it sees an id, and under a ballot at most FRESH_MS after the id's time.
+1. Only the key's owner skips the prepare. The owner is the first node of the key's replica set. During a membership
+   change, a key has no owner.
+2. The owner skips the prepare only the first time that it sees an id, and only under a ballot whose timestamp is at
+   most FRESH_MS after the id's timestamp.
 3. Every other node proposes the put under a ballot above that bound, so replicas prefer its record to the owner's.
 
 A node that has just started, or has just become the owner, follows rule 3 for the ids that were made before then.

@@ -137,10 +137,10 @@ class NodeConfig:
     name: str = _setting(
         "NAME",
         None,
-        "The name of this node. It must be listed in --members, unless the node is started with --join.",
+        "The name of this node. The name must be listed in --members, unless the node is started with --join.",
         parse_name,
     )
-    data: Path = _setting("DIR", None, "The node's data directory. It is created if it does not exist.", any_path)
+    data: Path = _setting("DIR", None, "The node's data directory, which is created if it does not exist.", any_path)
     http: HostPort = _setting(
         "HOST:PORT",
         None,
@@ -181,8 +181,7 @@ class NodeConfig:
     partitions: int = _setting(
         "COUNT",
         "64",
-        "The number of partitions that the key space is divided into. It cannot be changed after the cluster is "
-        "created.",
+        "The number of partitions that the key space is divided into. The number is fixed when the cluster is created.",
         whole_number(1, PARTITIONS_MAX),
     )
     zone: str = _setting(

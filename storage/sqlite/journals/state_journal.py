@@ -113,10 +113,14 @@ class StateJournal:
     def __init__(
         self, states: Mapping[bytes, ReplicaState], last: int, slots: JournalSlots, jitter: float = 1.0
     ) -> None:
-        """Create the journal from the key states replayed from disk, the number of the last entry, and its reusable
-        rows.
+        """Restore the journal from what was read from disk at startup.
 
-        `jitter` scales the row and byte thresholds that start a flush.
+        Args:
+            states: The journalled state of each key.
+            last: The number of the last journal entry.
+            slots: The rows of the journal table, which new entries overwrite.
+            jitter: A factor for the row and byte thresholds at which journalled states are written to the records
+                table.
         """
         self._rows_max = FLUSH_ROWS * jitter
         self._bytes_max = FLUSH_BYTES * jitter

@@ -164,7 +164,7 @@ class IdempotencyWorkload(RotatingKeyWorkload):
     async def _add(self, worker: WorkloadClient, request: _ReplayableRequest) -> None:
         if not await self._send_twice(worker, request):
             raise OutcomeUnknown(
-                "Outcome unknown: neither attempt was acknowledged, but a later replay may be applied."
+                "Outcome unknown: the write was sent twice and never acknowledged. It may still be applied."
             )
 
     async def _send_twice(self, worker: WorkloadClient, request: _ReplayableRequest) -> bool:
