@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -9,9 +10,15 @@ import sys
 import pytest
 from hypothesis import HealthCheck, settings
 
-# No test may fail because the machine is slow.
+GC_ALLOCATIONS = 20_000
+"""The number of new objects between two garbage collections. Python's default is 700."""
+
+# No test may fail because the machine is slow, and every run draws the same examples.
 settings.register_profile(
-    "untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture]
+    "untimed",
+    deadline=None,
+    derandomize=True,
+    suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
 settings.load_profile("untimed")
 
@@ -28,3 +35,13 @@ for ignored in (signal.SIGINT, signal.SIGHUP):
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--store", metavar="ADDRESS", help="run tests/contracts/stores against this empty store")
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from scanning the collected tests and imported modules again and again.
+
+    The simulator and the in-process clusters allocate so many objects that these scans take a large part of their time.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(GC_ALLOCATIONS)

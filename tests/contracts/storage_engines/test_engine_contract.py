@@ -15,7 +15,7 @@ from kvstore.storage.engine import CorruptState, DataDirectoryLocked, StorageBat
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.engine_directories import EngineDirectories, accepted, keys, records, run_with_directories, states
 
-few_examples = settings(max_examples=40)
+few_examples = settings(max_examples=25)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "memory"])

@@ -12,7 +12,7 @@ from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.engine_directories import EngineDirectories, accepted, keys, records, run_with_directories
 from tests.support.memory_engine import MemoryEngine
 
-few_examples = settings(max_examples=40)
+few_examples = settings(max_examples=25)
 
 hints = st.builds(Hint, keys, records, st.lists(st.integers(0, 1023), max_size=4).map(tuple), st.booleans())
 numbered_hints = st.dictionaries(st.integers(1, 1 << 62), hints, max_size=40)

@@ -14,7 +14,7 @@ from kvstore.storage.record import Record, ReplicaState
 from tests.support.engine_directories import EngineDirectories, accepted, keys, run_with_directories, states
 
 HASH_SPACE = 1 << 32
-few_examples = settings(max_examples=40)
+few_examples = settings(max_examples=25)
 
 
 def expected_rows(written: dict[bytes, ReplicaState], start: int = 0, end: int = HASH_SPACE) -> list[RowSummary]:

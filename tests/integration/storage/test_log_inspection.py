@@ -79,6 +79,7 @@ class WriteAheadLog:
         (directory / LOG).write_bytes(log)
         connection = sqlite3.connect(directory / DATABASE)
         try:
+            connection.execute("PRAGMA synchronous = OFF")  # The copy is deleted right away, so it needs no fsync.
             return int(connection.execute("SELECT commit_sequence FROM folder").fetchone()[0])
         finally:
             connection.close()

@@ -692,7 +692,7 @@ async def test_fast_path_responses_are_counted_and_have_request_ids(node: HttpNo
     ]
     assert len(set(ids)) == 4
     assert ids[3] == b"mine"
-    assert b"bad" not in ids[2]
+    assert ids[2].split(b"-")[0] == ids[0].split(b"-")[0], "an invalid id is replaced with one that the node generates"
     lines = node.metrics.exposition().decode().splitlines()
     for line in (
         'kvstore_requests_total{level="strong",method="PUT",status="200"} 1.0',
