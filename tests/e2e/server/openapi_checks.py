@@ -14,8 +14,10 @@ ALWAYS_ALLOWED_STATUSES = {401, 403, 404, 409, 429}
 """The client errors that schemathesis itself allows for a valid request."""
 DATA_DEPENDENT_STATUSES = {410, 412}
 """The statuses that depend on stored data: a token that does not hold the lock, or a failed condition."""
-ALLOWED_CODES = {"needs-strong", "bad-fence"}
-"""The error codes for a condition at a weak consistency level, and for a fencing token that was never granted."""
+ALLOWED_CODES = {"needs-strong", "bad-fence", "idempotency-key-reused"}
+"""The error codes for a condition at a weak consistency level, a fencing token that was never granted, and an
+idempotency key that an earlier generated request used.
+"""
 
 
 @schemathesis.hook
