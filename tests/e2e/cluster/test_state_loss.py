@@ -20,6 +20,8 @@ from tests.support.http_client import JSON, Client, until_ok
 
 KEYS = 120
 PAGE_BYTES = 4096
+INDEX_PAGE_TYPES = (0x02, 0x0A)
+"""The first byte of an interior and of a leaf page of an SQLite index."""
 VALUE = "the value of key {} in round {}, and some more of it to be found on a disk"
 STATE_LOST = "this node has lost state"
 
@@ -236,6 +238,23 @@ def find_offsets(cluster: ClusterHarness, needle: bytes) -> list[int]:
     return found
 
 
+def find_live_key(cluster: ClusterHarness, key: bytes, scratch: Path, *, in_index: bool) -> int:
+    """Return the offset of the key in its row or in the key index of n3's database file.
+
+    The file also has stale copies of the key in unused space. A copy is live if SQLite notices when it is changed.
+    """
+    content = (cluster.data("n3") / "kvstore.db").read_bytes()
+    for offset in find_offsets(cluster, key):
+        if (content[offset // PAGE_BYTES * PAGE_BYTES] in INDEX_PAGE_TYPES) != in_index:
+            continue
+        scratch.write_bytes(content)
+        flip_bit(scratch, offset + len(key) - 1)
+        with closing(sqlite3.connect(scratch)) as connection:
+            if connection.execute("PRAGMA integrity_check").fetchall() != [("ok",)]:
+                return offset
+    raise AssertionError(f"{key!r} is not in the database file")
+
+
 def test_read_that_hits_a_corrupt_record_returns_the_correct_value(cluster: ClusterHarness, dataset: Dataset) -> None:
     """The value is not cached, so the client's read is what discovers the corruption."""
     cluster.node_flags["n3"] = ["--cache-bytes-max", "1MiB", "--scrub-period-s", "1000"]
@@ -253,7 +272,7 @@ def test_read_that_hits_a_corrupt_record_returns_the_correct_value(cluster: Clus
 
 @pytest.mark.parametrize("corrupted", ["value", "key", "copy of the key in the index"])
 def test_scrubber_finds_and_repairs_corruption_without_client_reads(
-    cluster: ClusterHarness, dataset: Dataset, corrupted: str
+    cluster: ClusterHarness, dataset: Dataset, corrupted: str, tmp_path: Path
 ) -> None:
     """SQLite's cached pages are still intact, so only reading the database file again reveals the corruption."""
     assert cluster.terminate("n3") == 0
@@ -263,7 +282,7 @@ def test_scrubber_finds_and_repairs_corruption_without_client_reads(
     if corrupted == "value":
         offset = find_offsets(cluster, value)[-1] + len(value) // 2
     else:
-        offset = find_offsets(cluster, b"key/77")[0 if corrupted == "key" else -1] + 5
+        offset = find_live_key(cluster, b"key/77", tmp_path / "copy.db", in_index=corrupted != "key") + 5
     flip_bit(cluster.data("n3") / "kvstore.db", offset)
     scrubbed = metric(cluster, "n3", "kvstore_scrubbed_rows_total")
     wait_until(
