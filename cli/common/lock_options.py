@@ -30,7 +30,7 @@ PERMITS_MAX = 100
 TOKEN_CHARACTERS_MIN = 20
 """The minimum length of a lock token, because a shorter one could be guessed.
 
-No option name is this long, so a token that starts with a dash can be told from an option.
+No option name is this long, so a token that starts with a dash cannot be mistaken for an option.
 """
 _LOCK_TOKEN = re.compile("[0-9a-f]{48}")
 """The format of a generated lock token, which distinguishes it from an access token."""

@@ -168,10 +168,10 @@ class ManagedLock:
         self._on_state_observed()
 
     async def release_undelivered(self, grant: LockGrant) -> None:
-        """Release a lock that was granted to a client which can no longer be told so.
+        """Release a lock whose grant cannot be delivered to the client that requested it.
 
         Retry until the release succeeds or the lease expires. If the lease has been renewed in the meantime, the lock
-        is kept, because another node that acts as the lock manager may have told the client. Call this method only
+        is kept, because another node that acts as the lock manager may have delivered the grant. Call this method only
         through submit().
         """
         try:

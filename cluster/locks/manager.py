@@ -227,7 +227,7 @@ class LockManager:
         return None
 
     def offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
-        """Tell a waiting client's node that the client has got the lock. Release it if the client can never be told."""
+        """Send a lock grant to the waiting client's node. Release the lock if that node cannot deliver the grant."""
         offer = LockOffer(waiting.number, granted_outcome(grant, waiting.request))
         self._context.transport.send(waiting.node_id, offer, partial(self._on_offer_reply, waiting, grant))
 

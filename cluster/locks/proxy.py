@@ -268,7 +268,7 @@ class LockProxy:
         return True
 
     def _was_delivered(self, number: int, granted: LockGranted) -> bool | None:
-        """Return whether a client that has stopped waiting was told that it got the lock, or None if that is unknown.
+        """Return whether a client that has stopped waiting received this lock grant, or None if that is unknown.
 
         False means that the client was never given the lock for this request, and never will be.
         """
@@ -337,7 +337,7 @@ class LockProxy:
         return is_finishing or peer_health.is_writable(node_id, needs_space=False)
 
     def _release_undelivered(self, key: bytes, token: bytes) -> None:
-        """Release a lock in the background, because the client with the lock token `token` was never told it got it."""
+        """Release a lock in the background, because the client with the lock token `token` never received its grant."""
         self._tasks.spawn(self.release(key, token, RELEASE_TIMEOUT_S), "release an undelivered lock grant")
 
     # -- requests from managers --------------------------------------------------------------------------------

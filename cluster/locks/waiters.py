@@ -45,9 +45,9 @@ class LockWaiter:
         self.confirmed_s = now_s
         """The last time at which the waiting client was known to be connected, before it was granted the lock."""
         self.manager_id = -1
-        """The id of the node that has this waiter in its queue or is being told about it, or -1 if there is none."""
+        """The id of the lock manager's node to which this waiting client was last announced, or -1 if there is none."""
         self.announced_s = float("-inf")
-        """The monotonic time at which the lock manager was last told about this waiting client."""
+        """The monotonic time at which this waiting client was last announced to the lock manager."""
         self.attempts = 0
         """The number of acquire attempts so far, used to recognise replies to earlier attempts."""
 

@@ -168,7 +168,7 @@ class SnapshotPreimages:
         self._services.tasks.spawn(self._hold_snapshot(name, store, respond, token), "keep a snapshot")
 
     async def _hold_snapshot(self, name: str, store: PreimageStore, respond: Respond, token: int) -> None:
-        """Pause disk commits until told to resume, then keep the snapshot until it is dropped or idle for too long."""
+        """Pause disk commits until a resume request arrives, then keep the snapshot until it is dropped or idle."""
 
         async def pause() -> None:
             if name not in self._stores:

@@ -106,7 +106,7 @@ class MembershipState:
         return await Joiner(self._config, lambda: self.identity(known), self._tls).fetch_from_peers(peers)
 
     async def _check_same_cluster_as_seeds(self) -> None:
-        """Raise DataDirectoryUnusable if a node that already forms a cluster by itself is told to --join another one.
+        """Raise DataDirectoryUnusable if a node that already forms a cluster by itself is started with --join.
 
         Without this check the node would keep running alone, while the operator waited for it to join.
         """

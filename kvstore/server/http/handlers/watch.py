@@ -156,7 +156,7 @@ class WatchStream(Response):
         self._idle_checks = 0
         self._slow_checks = 0
         self._reset_reason: str | None = None
-        """Why the watch has lost events, until the client has been told so. Further events are dropped meanwhile,
+        """Why the watch has lost events, until that is sent to the client. Further events are dropped meanwhile,
         because the client must list the keys again anyway.
         """
         self._end_reason: str | None = None
