@@ -21,4 +21,6 @@ OUTCOME_LOOKUP_PROTOCOL = 10
 """The protocol version from which a transaction may respond to its client before it unlocks its keys. From this
 version, a weak read of a locked key looks up whether the transaction has committed. The version adds no message.
 """
+RANGE_PROTOCOL = 11
+"""The protocol version that adds reading key ranges in blocks, and comparing them by digest."""
 LATEST_PROTOCOL = OUTCOME_LOOKUP_PROTOCOL

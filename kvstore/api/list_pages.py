@@ -1,0 +1,25 @@
+"""The compact form of a listing page, which a node sends instead of JSON if the request's Accept header names it.
+
+A page of a thousand values takes several times longer to write and to read as JSON, where every value must be checked
+for UTF-8 and escaped.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from kvstore.storage.live_row import LiveRow
+
+PACKED_PAGE_TYPE = "application/vnd.kvstore.page+msgpack"
+"""The media type of a PackedPage in MessagePack."""
+
+
+class PackedPage(Struct, frozen=True):
+    """One page of GET /v1/kv."""
+
+    rows: list[LiveRow]
+    """The listed keys, in the order of the listing. A row with version 0 is a common prefix, and not a key."""
+    next: str | None
+    """The `after` parameter for the next page, or None on the last page."""
+    now_ms: int
+    """The node's clock in Unix milliseconds, from which the time until a value expires is computed."""
