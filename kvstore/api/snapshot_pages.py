@@ -10,6 +10,9 @@ from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnOutcome, intent_
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.record import INTENT_TYPE
 
+PACKED_SNAPSHOT_TYPE = "application/vnd.kvstore.snapshot+msgpack"
+"""The media type of a SnapshotPage in MessagePack, which avoids the base64 encoding of keys and values in JSON."""
+
 
 class SnapshotPage(Struct, frozen=True):
     """One page of a snapshot, as returned by POST /v1/snapshots/{name}."""

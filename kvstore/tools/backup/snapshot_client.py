@@ -10,10 +10,11 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
-from kvstore.api.snapshot_pages import SnapshotIntentResolver, SnapshotPage
+from kvstore.api.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotIntentResolver, SnapshotPage
 from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.restore import ENTRIES_MAX, RestorePart
@@ -65,13 +66,27 @@ class SnapshotDownload:
         values_read = 0
         after: bytes | None = b""
         while after is not None:
-            page = await _post(self._nodes, self._path, {"after": after}, SnapshotPage, STEP_TIMEOUT_S)
+            page = await self._fetch_page(after)
             for entry in resolver.resolve(page.entries):
                 yield entry
             self.omitted.update(page.lacks)
             after = page.next
             values_read = values_read + page.values
             on_progress(1 if after is None else min(0.99, values_read / max(self.snapshot.values, 1)))
+
+    async def _fetch_page(self, after: bytes) -> SnapshotPage:
+        headers = {"Content-Type": "application/json", "Accept": f"{PACKED_SNAPSHOT_TYPE}, application/json"}
+        body = msgspec.json.encode({"after": after})
+        request = Request("POST", self._path, {}, headers, body, may_repeat=True, is_timed=False)
+        response = await send_skipping_older_nodes(self._nodes, request, STEP_TIMEOUT_S)
+        return decode_response(response, _decode_page, is_read=True)
+
+
+def _decode_page(response: NodeResponse) -> SnapshotPage:
+    """Decode a page of a snapshot. A node of an older release sends JSON instead of MessagePack."""
+    if response.headers.get("Content-Type") == PACKED_SNAPSHOT_TYPE:
+        return msgspec.msgpack.decode(response.body, type=SnapshotPage)
+    return msgspec.json.decode(response.body, type=SnapshotPage)
 
 
 async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[Sequence[SnapshotEntry]], None]) -> None:

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated
 
-from msgspec import Meta, MsgspecError, Struct
+from msgspec import Meta, MsgspecError, Struct, msgpack
 
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BYTES_MAX
-from kvstore.api.snapshot_pages import SnapshotPage
+from kvstore.api.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotPage
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
 from kvstore.cluster.model.keys import KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
@@ -21,9 +21,10 @@ from kvstore.cluster.snapshots.service import SnapshotGone
 from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
+from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
-from kvstore.server.http.responses.response import Response, json_response
+from kvstore.server.http.responses.response import NOSNIFF, Response, json_response
 from kvstore.storage.record import Record
 
 SMALL_BODY_BYTES_MAX = 4 * KEY_BYTES_MAX
@@ -33,6 +34,7 @@ BACKED_UP_REGISTERS = (
     (Permission.ADMIN, "tokens", (TOKENS_KEY,)),
 )
 """The internal keys that a backup includes, as (required permission, description, key prefixes)."""
+_PACKED_HEADERS = f"Content-Type: {PACKED_SNAPSHOT_TYPE}\r\n{NOSNIFF}Cache-Control: no-store\r\n"
 
 
 class SnapshotPageBody(Struct, forbid_unknown_fields=True):
@@ -73,9 +75,15 @@ async def read(context: RequestContext) -> Response:
         for key, record in page.records.items()
         if _is_included(key, record, permitted)
     ]
-    return json_response(
-        SnapshotPage(entries, page.last, sum(item.value is not None for item in page.records.values()), omitted)
-    )
+    values = sum(item.value is not None for item in page.records.values())
+    return _page_response(context, SnapshotPage(entries, page.last, values, omitted))
+
+
+def _page_response(context: RequestContext, page: SnapshotPage) -> Response:
+    """Encode a page in MessagePack if the request asks for that, and otherwise in JSON."""
+    if asks_for(context.request.headers, PACKED_SNAPSHOT_TYPE):
+        return Response(200, _PACKED_HEADERS, msgpack.encode(page))
+    return json_response(page)
 
 
 def _is_included(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:

@@ -23,6 +23,12 @@ def require_acceptable(headers: Headers, media_type: str) -> None:
         raise Problem("not-acceptable", detail)
 
 
+def asks_for(headers: Headers, media_type: str) -> bool:
+    """Return whether the request's Accept header names and allows the media type. A wildcard does not name it."""
+    accept = ",".join(headers.getall(hdrs.ACCEPT)) if hdrs.ACCEPT in headers else ""
+    return media_type in accept.lower() and accepts(accept, media_type)
+
+
 @lru_cache(1_024)
 def accepts(accept: str, media_type: str) -> bool:
     """Return whether an Accept header allows the media type. The most specific range decides (RFC 9110, 12.5.1)."""
