@@ -232,6 +232,8 @@ def normalize_operation(operation: S) -> S:
 
 def normalize_batch_operation(operation: object) -> Operation | BadRequest:
     """Normalize one operation of a batch. Return a BadRequest instead of raising it, so that the others still run."""
+    if type(operation) is Put and _is_plain_put(operation):  # A bulk load consists of these, so they skip the copy.
+        return operation if type(operation.value) is bytes else Put(operation.key, to_bytes(operation.value))
     if not isinstance(operation, Operation):
         raise TypeError(
             f"A batch operation must be a Put, Get or Delete, not {type(operation).__name__}. Use txn() for the others."
@@ -242,6 +244,17 @@ def normalize_batch_operation(operation: object) -> Operation | BadRequest:
         return normalize_operation(operation)
     except BadRequest as error:
         return error
+
+
+def _is_plain_put(put: Put) -> bool:
+    """Return True if a put has an ASCII key and no options, so that only its value can need a conversion."""
+    return (
+        type(put.key) is str
+        and put.key.isascii()
+        and put.if_match is UNSET
+        and put.create is put.keep_ttl is False
+        and put.fence is put.ttl is put.content_type is None
+    )
 
 
 def normalize_comparison(argument: object) -> Compare:

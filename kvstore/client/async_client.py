@@ -34,7 +34,7 @@ from kvstore.client.listing import KeyPager
 from kvstore.client.locks import AsyncElection, AsyncLock
 from kvstore.client.session import AsyncSession
 from kvstore.client.watch import AsyncWatch
-from kvstore.errors import BadRequest
+from kvstore.errors import BadRequest, Exists
 from kvstore.values import Consistency, Count, Decision, Entry, LockInfo, LockInfos, Operation
 
 HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
@@ -365,7 +365,10 @@ class AsyncClient(AsyncKeys):
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
         steps = [normalize_batch_operation(operation) for operation in operations]
         sent = [step for step in steps if not isinstance(step, BadRequest)]
-        results = iter(await (await self._open_store()).batch(sent, options))
+        outcomes = await (await self._open_store()).batch(sent, options)
+        if len(sent) == len(steps) and Exists not in map(type, outcomes):
+            return outcomes
+        results = iter(outcomes)
         return [
             step if isinstance(step, BadRequest) else exists_as_version_mismatch(operation, next(results))
             for operation, step in zip(operations, steps, strict=True)

@@ -23,7 +23,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.paths import BATCH, COUNT, HELD_LOCKS, LISTING
 from kvstore.backends.cluster.encoding import responses, sessions
 from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_idempotency_key
-from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result, error_of_fields
+from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -220,15 +220,15 @@ class HttpStore:
 
     async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
         """Run a batch of independent operations, and return one result per operation, in the same order."""
-        from kvstore.backends.cluster.encoding.operation_bodies import batch_body  # noqa: PLC0415 - for a fast CLI start
+        from kvstore.backends.cluster.encoding import batch_results, operation_bodies  # noqa: PLC0415 - for a fast CLI start
 
         reads = [isinstance(operation, values.Get) for operation in operations]
-        body = batch_body(operations)
+        body = operation_bodies.batch_body(operations)
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads))
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
         return await self._send_non_atomic(
-            request, options, partial(_batch_results, operations), generate_key=not any(reads)
+            request, options, partial(batch_results.decode, operations, any(reads)), generate_key=not any(reads)
         )
 
     async def _send_non_atomic(
@@ -336,20 +336,6 @@ async def _none_if_missing(pending: Awaitable[Result]) -> Result | None:
         if error.code in ("not-found", "not-held"):
             return None
         raise
-
-
-def _batch_results(operations: Sequence[values.Operation], response: NodeResponse) -> BatchResults:
-    receipt = responses.receipt_of(response.headers)
-    results: BatchResults = []
-    for operation, result in zip(operations, response.json()["results"], strict=True):
-        is_read = isinstance(operation, values.Get)
-        if result["status"] < 400:
-            results.append(responses.batch_result_of(operation, result, receipt))
-        elif is_read and result["status"] == 404:
-            results.append(None)
-        else:
-            results.append(error_of_fields(result["status"], result, {}, is_read))
-    return results
 
 
 def _txn_results(steps: Sequence[values.TxnStep], response: NodeResponse) -> list[Any]:
