@@ -14,9 +14,8 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Annotated
 
-from msgspec import Meta, Struct, msgpack
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
@@ -28,18 +27,16 @@ from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.vote import vote_key
 from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest
+from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, PeerResult
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
-from kvstore.storage.ballot import NONE, Ballot
-from kvstore.storage.record import NonNegativeInt64
+from kvstore.storage.ballot import NONE
 
 LOCK_PREFIX = state.lock_key("")
 VOTE_PREFIX = vote_key("")
-ENTRIES_MAX = 1_000
-"""The maximum number of backup entries in one request of a restore."""
 REGISTERS_AT_ONCE = 32
 """The number of locks and votes that are restored concurrently."""
 STEP_TIMEOUT_S = 10.0
@@ -61,22 +58,6 @@ _OTHER_UNFINISHED = (
     "The cluster holds part of another backup, whose restore is unfinished. Restore that backup again, or start a new "
     "cluster on empty data directories"
 )
-
-
-class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
-    """One request of a restore, with some of the backup's entries. The first and the last part have no entries."""
-
-    backup: Annotated[str, Meta(min_length=1, max_length=64, description="The name of the backup.")]
-    version: Annotated[Ballot, Meta(description="The highest version in the whole backup.")] = NONE
-    fence: Annotated[int, Meta(ge=0, le=1 << 62, description="The highest fencing token in the whole backup.")] = 0
-    value_bytes: Annotated[NonNegativeInt64, Meta(description="The size of the largest value in the whole backup.")] = 0
-    entries: Annotated[
-        tuple[SnapshotEntry, ...],
-        Meta(max_length=ENTRIES_MAX, description="The entries to write, in the format of a snapshot page."),
-    ] = ()
-    is_last: Annotated[bool, Meta(description="True for the last part, sent after all others were acknowledged.")] = (
-        False
-    )
 
 
 class BackupRestorer:

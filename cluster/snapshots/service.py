@@ -10,11 +10,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from msgspec import Struct
-
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.snapshot_bodies import Snapshot
 from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.messages import PeerResult, Unhealthy
 from kvstore.cluster.protocol.reader import shared_ballot
@@ -44,17 +43,6 @@ The wait is worthwhile because a slow member may have weak writes that no other 
 """
 REPLY_TIMEOUT_S = 15.0
 """The timeout for the members' replies to ResumeCommits and ReadSnapshot."""
-
-
-class Snapshot(Struct, frozen=True):
-    """Describes a snapshot that has been taken and can be read."""
-
-    name: str
-    moment_ms: int
-    """When the snapshot was taken, in Unix milliseconds by the clock of the node that took it."""
-    cluster_id: str
-    values: int
-    """The estimated number of values in the snapshot, including those of the cluster's internal keys."""
 
 
 class SnapshotGone(SnapshotError):

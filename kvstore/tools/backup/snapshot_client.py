@@ -15,10 +15,9 @@ from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, RestorePart, Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.cluster.snapshots.restore import ENTRIES_MAX, RestorePart
-from kvstore.cluster.snapshots.service import Snapshot
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_entries
 from kvstore.tools.backup.file import FRAME_BYTES, Backup, OnProgress, entry_size

@@ -14,9 +14,10 @@ from kvstore.api.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotPage
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
 from kvstore.cluster.model.keys import KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
+from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
-from kvstore.cluster.snapshots.restore import LOCK_PREFIX, STEP_TIMEOUT_S, VOTE_PREFIX, RestorePart
+from kvstore.cluster.snapshots.restore import LOCK_PREFIX, STEP_TIMEOUT_S, VOTE_PREFIX
 from kvstore.cluster.snapshots.service import SnapshotGone
 from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import Permission

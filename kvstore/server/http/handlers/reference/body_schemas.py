@@ -14,8 +14,8 @@ from msgspec import Meta
 
 from kvstore.api.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
 from kvstore.api.shared_calls import CALLS_MAX, Call
+from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.cluster.snapshots.restore import RestorePart
 from kvstore.server.http.handlers import membership
 from kvstore.server.http.handlers.batch_parsing import RawBatchBody
 from kvstore.server.http.handlers.snapshots import SnapshotPageBody

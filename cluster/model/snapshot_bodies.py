@@ -1,0 +1,44 @@
+"""The request and response bodies that the backup and restore commands share with the nodes.
+
+They are separate from the nodes' code, which a command would take a tenth of a second to import.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.storage.ballot import NONE, Ballot
+from kvstore.storage.record import NonNegativeInt64
+
+ENTRIES_MAX = 1_000
+"""The maximum number of backup entries in one request of a restore."""
+
+
+class Snapshot(Struct, frozen=True):
+    """Describes a snapshot that has been taken and can be read."""
+
+    name: str
+    moment_ms: int
+    """When the snapshot was taken, in Unix milliseconds by the clock of the node that took it."""
+    cluster_id: str
+    values: int
+    """The estimated number of values in the snapshot, including those of the cluster's internal keys."""
+
+
+class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
+    """One request of a restore, with some of the backup's entries. The first and the last part have no entries."""
+
+    backup: Annotated[str, Meta(min_length=1, max_length=64, description="The name of the backup.")]
+    version: Annotated[Ballot, Meta(description="The highest version in the whole backup.")] = NONE
+    fence: Annotated[int, Meta(ge=0, le=1 << 62, description="The highest fencing token in the whole backup.")] = 0
+    value_bytes: Annotated[NonNegativeInt64, Meta(description="The size of the largest value in the whole backup.")] = 0
+    entries: Annotated[
+        tuple[SnapshotEntry, ...],
+        Meta(max_length=ENTRIES_MAX, description="The entries to write, in the format of a snapshot page."),
+    ] = ()
+    is_last: Annotated[bool, Meta(description="True for the last part, sent after all others were acknowledged.")] = (
+        False
+    )
