@@ -28,6 +28,11 @@ def hash_of(key: bytes) -> int:
     return crc32(key) * _KNUTH_MULTIPLIER & 0xFFFF_FFFF
 
 
+def hashes_of(keys: Iterable[bytes]) -> list[int]:
+    """Return the hash of each key. This is faster than calling hash_of() for each key."""
+    return [crc * _KNUTH_MULTIPLIER & 0xFFFF_FFFF for crc in map(crc32, keys)]
+
+
 def partition_of(key: bytes, partitions: int) -> int:
     """Return the number of the partition that contains a key.
 

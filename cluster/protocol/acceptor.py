@@ -83,8 +83,10 @@ class Acceptor:
             return self.accept_again(state, message)
         if not self.may_accept(state, message):
             return AcceptorDecision(state, self.refusal(state))
-        promised = max(state.promised, message.next_ballot or record.ballot)
-        displaced = held if self.displaces(held, record) else None
+        promised = message.next_ballot or record.ballot
+        if promised < state.promised:  # noqa: PLR1730 - max() takes several times as long, on every replica of a write
+            promised = state.promised
+        displaced = held if held is not None and self.displaces(held, record) else None
         if held is not None and (held.fences is not None or held.requests is not None):
             record = self.with_requests_of(self.with_fences_of(record, held), held)
             displaced = displaced and displaced.without_fences()  # The fencing tokens stay with the key.
@@ -94,7 +96,9 @@ class Acceptor:
             newest_ms = max((entry.id.created_ms for entry in record.requests.entries), default=0)
             if (record.value is None or record.expires_at_ms) and newest_ms > unix_ms_of(promised):
                 promised = ballot_of(newest_ms, 0, 0)
-        is_promised = promised == message.next_ballot and self.sender_knew_fences_and_requests(message, record)
+        is_promised = promised == message.next_ballot and (
+            record is message.record or self.sender_knew_fences_and_requests(message, record)
+        )
         reply = PROMISED_NEXT if is_promised else NOT_PROMISED_NEXT
         return AcceptorDecision(ReplicaState(promised, record), reply, displaced)
 

@@ -7,12 +7,13 @@ filter (key_filter.py) shows to be new is not looked up on disk.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import structlog
 
 from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unhealthy
+from kvstore.cluster.replica.record_cache import CacheEntry
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once
 from kvstore.storage.engine import CorruptState, StorageEngine, StorageError
@@ -20,11 +21,17 @@ from kvstore.storage.record import ReplicaState
 
 LOADING_KEYS_MAX = 20_000
 """The most keys that may be waiting for a disk read. Requests for further keys are rejected, to bound memory use."""
-_EMPTY_STATE = ReplicaState()
 log = structlog.get_logger()
 
-OnLoaded = Callable[[str | None], None]
-"""Called when loading a key has finished, with None if the key is now cached, and otherwise with an error message."""
+
+class _Load:
+    """One read of many keys from disk, and the callbacks that wait for it in arrival order."""
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self.callbacks: list[Callable[[], None]] = []
+        self.errors: dict[bytes, str] = {}
+        """The error message for each key that could not be read."""
 
 
 class RecordLoader:
@@ -44,59 +51,82 @@ class RecordLoader:
         self._states = states
         self._tasks = tasks
         self._handle = handle
-        self._waiting: dict[bytes, list[OnLoaded]] = {}
-        self._to_load: list[bytes] = []
+        self._waiting: dict[bytes, _Load] = {}
+        """The disk read for which each key is waiting."""
+        self._next_load: _Load | None = None
+        """The disk read that has not started yet, and to which keys can still be added."""
         self._invalidated: set[bytes] = set()
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._waiting
 
+    def entries_of(self, keys: Sequence[bytes]) -> list[CacheEntry | None]:
+        """Return the cache entry of each key, or None if the key is corrupt or must first be read from disk.
+
+        New keys are added to the cache, so the caller must shrink the cache when it has used the entries.
+        """
+        entries = self._states.cache.get_all(keys)
+        if all(entries):
+            return entries
+        missing = [key for key, entry in zip(keys, entries, strict=True) if entry is None]
+        if self._waiting or self._states.corrupt:
+            missing = [key for key in missing if key not in self._waiting and key not in self._states.corrupt]
+        added = self._states.cache_new(missing)
+        if len(added) == len(keys):
+            return list(added.values())
+        return [entry or added.get(key) for key, entry in zip(keys, entries, strict=True)] if added else entries
+
     def submit(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Load the request's key and then process the request, or reply with Unhealthy if the key cannot be loaded."""
+        key = request.key
+        if key in self._states.corrupt:
+            respond(token, Unhealthy(self._states.corrupt[key]))
+        elif key not in self._waiting and self._states.cache_new([key]):
+            call_safely(self._handle, request, respond, token)
+            self._states.shrink()
+        elif loads := self._loads_of((key,)):
+            loads[0].callbacks.append(partial(self._resume, loads[0], request, respond, token))
+        else:
+            respond(token, Unhealthy("Overloaded: too many keys are waiting to be read from disk"))
 
-        def on_loaded(reason: str | None) -> None:
-            if reason is None:
-                self._handle(request, respond, token)
-            else:
-                respond(token, Unhealthy(reason))
+    def _resume(self, load: _Load, request: ReplicaRequest, respond: Respond, token: int) -> None:
+        if request.key in load.errors:
+            respond(token, Unhealthy(load.errors[request.key]))
+        else:
+            self._handle(request, respond, token)
 
-        self._load_key(request.key, on_loaded)
-        self._states.shrink()
-
-    def load_keys(self, keys: Collection[bytes], on_loaded: Callable[[], None]) -> None:
-        """Load the keys, and call `on_loaded` once each of them is cached or has failed to load.
+    def load_keys(self, keys: Sequence[bytes], on_loaded: Callable[[], None]) -> None:
+        """Read uncached keys from disk, and call `on_loaded` once each of them is cached or has failed to load.
 
         If the cache is full, some of the keys may have been evicted again by then.
         """
-        outstanding = len(keys)
+        loads = self._loads_of(keys)
+        outstanding = len(loads)
 
-        def one_more(_: str | None) -> None:
+        def on_load_finished() -> None:
             nonlocal outstanding
             outstanding -= 1
             if not outstanding:
                 on_loaded()
 
-        for key in keys:
-            self._load_key(key, one_more)
-        if not keys:
+        for load in loads:
+            load.callbacks.append(on_load_finished)
+        if not loads:
             on_loaded()
-        self._states.shrink()
 
-    def _load_key(self, key: bytes, on_loaded: OnLoaded) -> None:
-        if key in self._states.corrupt:
-            on_loaded(self._states.corrupt[key])
-        elif key in self._waiting:
-            self._waiting[key].append(on_loaded)
-        elif self._states.cache.key_filter.is_new(key):
-            self._states.cache_loaded(key, _EMPTY_STATE)
-            call_safely(on_loaded, None)
-        elif len(self._waiting) >= LOADING_KEYS_MAX:
-            on_loaded("Overloaded: too many keys are waiting to be read from disk")
-        else:
-            self._waiting[key] = [on_loaded]
-            self._to_load.append(key)
-            if len(self._to_load) == 1:
-                self._tasks.spawn(self._load_batch(), "load records")
+    def _loads_of(self, keys: Sequence[bytes]) -> list[_Load]:
+        """Return the disk reads that will load the keys. Corrupt keys and keys beyond LOADING_KEYS_MAX are left out."""
+        waiting = self._waiting
+        corrupt = self._states.corrupt
+        unrequested = [key for key in dict.fromkeys(keys) if key not in waiting and key not in corrupt]
+        del unrequested[LOADING_KEYS_MAX - len(waiting) :]
+        if unrequested:
+            if self._next_load is None:
+                self._next_load = _Load()
+                self._tasks.spawn(self._run(self._next_load), "load records")
+            self._next_load.keys += unrequested
+            waiting.update(dict.fromkeys(unrequested, self._next_load))
+        return list(filter(None, dict.fromkeys(map(waiting.get, keys))))
 
     async def drain(self) -> None:
         """Wait until all requests that are currently waiting for a disk read have been processed."""
@@ -109,33 +139,35 @@ class RecordLoader:
         if key in self._waiting:
             self._invalidated.add(key)
 
-    async def _load_batch(self) -> None:
-        keys = self._to_load
-        self._to_load = []
+    async def _run(self, load: _Load) -> None:
+        self._next_load = None
         loaded: dict[bytes, ReplicaState | CorruptState] = {}
         try:
-            loaded = await self._engine.load(keys)
+            loaded = await self._engine.load(load.keys)
         except StorageError as error:
-            log.error("cannot read records from disk", keys=len(keys), error=str(error))
+            log.error("cannot read records from disk", keys=len(load.keys), error=str(error))
         finally:
-            for key in keys:
-                call_safely(self._finish_load, key, loaded.get(key))
-            self._states.shrink()
+            with self._states.eviction_paused():  # Otherwise one request could evict the key of the next.
+                self._finish(load, loaded)
+                for callback in load.callbacks:
+                    call_safely(callback)
+            load.callbacks.clear()  # They refer to the load, and this cycle would keep their values in memory.
 
-    def _finish_load(self, key: bytes, found: ReplicaState | CorruptState | None) -> None:
-        """Cache a key's loaded state or record that it is corrupt, and notify the requests that are waiting for it."""
-        waiting = self._waiting.pop(key)
+    def _finish(self, load: _Load, loaded: dict[bytes, ReplicaState | CorruptState]) -> None:
+        """Cache the states that were read from disk, and record an error for each of the other keys."""
         corrupt = self._states.corrupt
-        reason = None
-        if key in self._invalidated:
-            self._invalidated.discard(key)
-        elif isinstance(found, ReplicaState) and key not in corrupt:  # A scrub may have found it corrupt meanwhile.
-            self._states.cache_loaded(key, found)
-        else:
-            if isinstance(found, CorruptState):
-                corrupt[key] = found.reason
-                log.error("corrupt record; this replica rejects requests for its key", key=repr(key),
-                          reason=found.reason)  # fmt: skip
-            reason = corrupt.get(key, "Disk error: the record could not be read")
-        for on_loaded in waiting:
-            call_safely(on_loaded, reason)
+        intact = {}
+        for key in load.keys:
+            del self._waiting[key]
+            found = loaded.get(key)
+            if key in self._invalidated:
+                self._invalidated.discard(key)
+            elif type(found) is ReplicaState and key not in corrupt:  # A scrub may have found it corrupt meanwhile.
+                intact[key] = found
+            else:
+                if isinstance(found, CorruptState):
+                    corrupt[key] = found.reason
+                    log.error("corrupt record; this replica rejects requests for its key", key=repr(key),
+                              reason=found.reason)  # fmt: skip
+                load.errors[key] = corrupt.get(key, "Disk error: the record could not be read")
+        self._states.cache_loaded(intact)

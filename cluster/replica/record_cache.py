@@ -9,10 +9,12 @@ distant memory locations on each hit.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+
+import msgspec
 
 from kvstore.cluster.replica.key_filter import KeyFilter
-from kvstore.storage.keyspace import hash_of
+from kvstore.storage.keyspace import hash_of, hashes_of
 from kvstore.storage.record import ReplicaState
 
 ENTRY_OVERHEAD_BYTES = 720
@@ -34,21 +36,26 @@ FENCE_BYTES = 200
 """The approximate memory for one fencing token in a record: the lock name, the number and the dictionary slot."""
 
 
-class CacheEntry:
-    """The cached state of one key, with the number of the disk commit that stores it (0 if it was loaded from disk)."""
+class CacheEntry(msgspec.Struct, eq=False, gc=False):
+    """The cached state of one key.
 
-    __slots__ = ("digest", "is_used", "position", "size", "state", "ticket")
+    An entry cannot be part of a reference cycle, so Python's cycle collector does not track it. Otherwise collections
+    would take longer as the cache fills.
+    """
 
-    def __init__(self, state: ReplicaState, ticket: int, size: int, position: int) -> None:
-        self.state = state
-        self.ticket = ticket
-        self.size = size
-        self.is_used = False
-        """True if the entry has been used since eviction last passed over it."""
-        self.position = position
-        """The hash of the key, from which its partition and its hash tree leaf are computed."""
-        self.digest: int | None = None
-        """The digest of the record in the hash tree, or None if it has not been computed yet."""
+    state: ReplicaState
+    ticket: int
+    """The number of the disk commit that stores the state, or 0 if the state was loaded from disk."""
+    size: int
+    position: int
+    """The hash of the key, from which its partition and its hash tree leaf are computed."""
+    digest: int | None = None
+    """The digest of the record in the hash tree, or None if it has not been computed yet."""
+    is_used: bool = False
+    """True if the entry has been used since eviction last passed over it."""
+
+
+_EMPTY_STATE = ReplicaState()
 
 
 class RecordCache:
@@ -74,6 +81,40 @@ class RecordCache:
             entry.is_used = True
         return entry
 
+    def get_all(self, keys: Iterable[bytes]) -> list[CacheEntry | None]:
+        """Return what get() returns for each of the keys."""
+        entries = list(map(self._entries.get, keys))
+        for entry in filter(None, entries):
+            entry.is_used = True
+        return entries
+
+    def add_new(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
+        """Cache an empty state for each key that this replica has certainly never held, and return the new entries."""
+        added = {
+            key: CacheEntry(_EMPTY_STATE, 0, ENTRY_OVERHEAD_BYTES + len(key), position, 0)
+            for key, position in self.key_filter.add_new(keys).items()
+        }
+        self._insert(added, ENTRY_OVERHEAD_BYTES * len(added) + sum(map(len, added)))
+        return added
+
+    def add_loaded(self, states: Mapping[bytes, ReplicaState]) -> dict[bytes, CacheEntry]:
+        """Cache states that were read from disk, except for keys that are already cached. Return the new entries."""
+        positions = hashes_of(states)
+        self.key_filter.add_all(positions)
+        cached = self._entries
+        added = {
+            key: CacheEntry(state, 0, _size(key, state), position)
+            for (key, state), position in zip(states.items(), positions, strict=True)
+            if key not in cached
+        }
+        self._insert(added, sum([entry.size for entry in added.values()]))
+        return added
+
+    def _insert(self, added: dict[bytes, CacheEntry], size_bytes: int) -> None:
+        self._entries.update(added)
+        self._clock_queue.extend(added)
+        self.size_bytes += size_bytes
+
     def put(self, key: bytes, state: ReplicaState, ticket: int) -> None:
         """Cache a key's state. `ticket` is the number of the disk commit that will store the state."""
         entry = self._entries.get(key)
@@ -81,7 +122,7 @@ class RecordCache:
             size = _size(key, state)
             position = hash_of(key)
             self._entries[key] = CacheEntry(state, ticket, size, position)
-            self.key_filter.add(position)
+            self.key_filter.add_all((position,))
             self._clock_queue.append(key)
             self.size_bytes += size
         else:
@@ -104,22 +145,18 @@ class RecordCache:
         entry.digest = digest
         return self.size_bytes > self._bytes_max
 
-    def update_sizes(self, entries: Iterable[tuple[bytes, CacheEntry]]) -> bool:
-        """Recompute the memory use of changed cache entries. Return True if the cache is now over its limit."""
-        for key, entry in entries:
-            size = ENTRY_OVERHEAD_BYTES + len(key)  # This is _size(), inlined for speed.
+    def update_sizes(self, entries: Mapping[bytes, CacheEntry]) -> None:
+        """Recompute the memory use of cache entries whose states have changed."""
+        growth = 0
+        for key, entry in entries.items():
             record = entry.state.record
-            if record is not None:
-                if record.value is not None:
-                    size += len(record.value)
-                if record.fences is not None:
-                    size += FENCE_BYTES * len(record.fences)
-                if record.requests is not None:
-                    size += REQUEST_BYTES * (1 + len(record.requests.entries))
-            if size != entry.size:
-                self.size_bytes += size - entry.size
-                entry.size = size
-        return self.size_bytes > self._bytes_max
+            if record is not None and record.fences is None and record.requests is None:
+                size = ENTRY_OVERHEAD_BYTES + len(key) + len(record.value or b"")  # This is _size() for most records.
+            else:
+                size = _size(key, entry.state)
+            growth += size - entry.size
+            entry.size = size
+        self.size_bytes += growth
 
     def remove(self, key: bytes) -> None:
         """Remove the key from the cache, if it is cached."""
@@ -142,7 +179,8 @@ class RecordCache:
         hand = self._clock_queue
         skipped = 0
         uncommitted = 0
-        while self.size_bytes > self._bytes_max and hand and uncommitted < SKIPPED_MAX:
+        excess = self.size_bytes - self._bytes_max
+        while excess > 0 and hand and uncommitted < SKIPPED_MAX:
             key = hand.popleft()
             entry = entries.get(key)
             if entry is None:
@@ -156,8 +194,9 @@ class RecordCache:
                 skipped += 1
             else:
                 del entries[key]
-                self.size_bytes -= entry.size
+                excess -= entry.size
                 skipped = 0
+        self.size_bytes = self._bytes_max + excess
 
 
 def _size(key: bytes, state: ReplicaState) -> int:

@@ -8,13 +8,13 @@ requests for it wait in arrival order.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import structlog
 
 from kvstore.cluster.membership.health import NodeHealth
-from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
+from kvstore.cluster.protocol.acceptor import PROMISED_NEXT, Acceptor, AcceptorDecision
 from kvstore.cluster.protocol.disk_full import needs_disk_space
 from kvstore.cluster.protocol.fast_path import is_plain_promise
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
@@ -117,11 +117,12 @@ class Replica:
         all keys at once, the requests that do not fit are also listed as skipped. They are still processed one by one
         afterwards, so that this replica gets those writes even if they are never sent again.
         """
-        self._accept_all(enumerate(batch.accepts), AcceptedMany([], []), 0, respond, token)
+        self._accept_all(batch.accepts, range(len(batch.accepts)), AcceptedMany([], []), 0, respond, token)
 
     def _accept_all(
         self,
-        accepts: Iterable[tuple[int, Accept]],
+        accepts: Sequence[Accept],
+        indexes: Sequence[int],
         result: AcceptedMany,
         last_ticket: int,
         respond: Respond,
@@ -130,10 +131,11 @@ class Replica:
     ) -> None:
         """Process Paxos accept requests from one batch, and then reply.
 
-        Requests for uncached keys are processed by a second call of this method, after the keys have been loaded.
+        Requests for keys that must be read from disk are processed by a second call of this method, after that read.
 
         Args:
-            accepts: The accepts to process, each with its index in the batch.
+            accepts: The accepts to process.
+            indexes: The index of each of these accepts in the batch.
             result: The reply so far, which covers the accepts that were processed earlier.
             last_ticket: The commit that stores the accepts that were granted earlier.
             respond: Sends the reply.
@@ -142,26 +144,26 @@ class Replica:
         """
         highest = 0
         omitted = result.skipped
-        missing: list[tuple[int, Accept]] = []
+        missing: dict[int, Accept] = {}
         changed: list[StateChange] = []
         flags = self._health.flags
-        get = self._cache.get
         credible_max = self._clock.credible_max
         decide = self._accept_function()
         ticket = self._commits.open_batch
+        keys = [accept.key for accept in accepts]
         try:
-            for index, accept in accepts:
-                key = accept.key
-                ballot = max(accept.record.ballot, accept.next_ballot)
-                entry = get(key)
+            for index, key, accept, entry in zip(indexes, keys, accepts, self._loader.entries_of(keys), strict=True):
                 if entry is None:
-                    missing.append((index, accept))
+                    missing[index] = accept
                     continue
+                record = accept.record
+                ballot = accept.next_ballot if accept.next_ballot > record.ballot else record.ballot
                 if ballot >= credible_max or (flags and self._rejection_reason(accept)):
                     omitted.append(index)
                     continue
-                highest = max(highest, ballot)
-                if accept.record.weak:
+                if ballot > highest:  # noqa: PLR1730 - calling max() for each key takes several times as long
+                    highest = ballot
+                if record.weak:
                     self.weak_accepts[self._trees.partition_of(key)] += 1
                 before = entry.state
                 decision = decide(before, accept)
@@ -170,24 +172,32 @@ class Replica:
                     entry.ticket = ticket
                     changed.append((key, entry, before.record, decision))
                 reply = decision.reply
-                if type(reply) is not Accepted:
-                    omitted.append(index)
-                    continue
-                last_ticket = max(last_ticket, entry.ticket)
-                if not reply.promised_next:
-                    result.unpromised.append(index)
+                if reply is not PROMISED_NEXT:
+                    if type(reply) is not Accepted:
+                        omitted.append(index)
+                        continue
+                    if not reply.promised_next:
+                        result.unpromised.append(index)
+                if entry.ticket > last_ticket:  # noqa: PLR1730
+                    last_ticket = entry.ticket
         finally:
-            if changed:
-                self.states.write_all(changed)
+            self.states.write_all(changed)
         self._clock.absorb(highest)
         if missing and not are_loaded:
-            accept_loaded = partial(self._accept_all, missing, result, last_ticket, respond, token, are_loaded=True)
-            self._loader.load_keys([accept.key for _, accept in missing], accept_loaded)
+            rest = list(missing.values())
+            accept_loaded = partial(self._accept_all, rest, list(missing), result, last_ticket, respond, token, True)
+            self._loader.load_keys([accept.key for accept in rest], accept_loaded)
             return
-        for index, accept in missing:
-            omitted.append(index)
+        self._finish_accepts(missing, result, last_ticket, respond, token)
+
+    def _finish_accepts(
+        self, uncached: dict[int, Accept], result: AcceptedMany, ticket: int, respond: Respond, token: int
+    ) -> None:
+        """Reply to a batch of accepts. Those in `uncached` are reported as skipped, and are processed one by one."""
+        for index, accept in uncached.items():
+            result.skipped.append(index)
             self.handle(accept, _discard_reply, 0)
-        self._reply(last_ticket, respond, token, result)
+        self._reply(ticket, respond, token, result)
 
     def handle_prepares(self, batch: PrepareMany, respond: Respond, token: int) -> None:
         """Process a batch of Paxos prepare requests, and send one reply when all promises are on disk.
@@ -195,10 +205,15 @@ class Replica:
         Uncached keys are loaded first. The reply lists a request as skipped if it was rejected, or if its key has a
         record that the proposer must examine before it writes.
         """
-        missing = [prepare.key for prepare in batch.prepares if self._cache.get(prepare.key) is None]
-        self._loader.load_keys(missing, partial(self._promise_all, batch, respond, token))
+        keys = [prepare.key for prepare in batch.prepares]
+        entries = self._loader.entries_of(keys)
+        if all(entries):
+            self._promise_all(batch, entries, respond, token)
+            return
+        missing = [key for key, entry in zip(keys, entries, strict=True) if entry is None]
+        self._loader.load_keys(missing, lambda: self._promise_all(batch, self._cache.get_all(keys), respond, token))
 
-    def _promise_all(self, batch: PrepareMany, respond: Respond, token: int) -> None:
+    def _promise_all(self, batch: PrepareMany, entries: list[CacheEntry | None], respond: Respond, token: int) -> None:
         prepares = batch.prepares
         summaries = [summary_of(None, NONE)] * len(prepares) if batch.wants_summaries else None
         last_ticket = 0
@@ -209,14 +224,14 @@ class Replica:
         credible_max = self._clock.credible_max
         decide = self._acceptor.prepare
         ticket = self._commits.open_batch
-        for index, prepare in enumerate(prepares):
+        for index, (prepare, entry) in enumerate(zip(prepares, entries, strict=True)):
             key = prepare.key
             ballot = prepare.ballot
-            entry = self._cache.get(prepare.key)
             if entry is None or ballot >= credible_max or (flags and self._rejection_reason(prepare)):
                 omitted.append(index)
                 continue
-            highest = max(highest, ballot)
+            if ballot > highest:  # noqa: PLR1730 - calling max() for each key takes several times as long
+                highest = ballot
             before = entry.state
             decision = decide(before, prepare)
             if decision.state is not before:
@@ -224,13 +239,13 @@ class Replica:
                 entry.ticket = ticket
                 changed.append((key, entry, before.record, decision))
             if is_plain_promise(decision.reply):
-                last_ticket = max(last_ticket, entry.ticket)
+                if entry.ticket > last_ticket:  # noqa: PLR1730
+                    last_ticket = entry.ticket
                 if summaries is not None:
                     summaries[index] = summary_of(before.record, before.watermark)
             else:
                 omitted.append(index)
-        if changed:
-            self.states.write_all(changed)
+        self.states.write_all(changed)
         self._clock.absorb(highest)
         self._reply(last_ticket, respond, token, PromisedMany(omitted, summaries))
 

@@ -5,7 +5,8 @@ The cache is always at least as new as the disk: a state stays cached until the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
@@ -13,13 +14,15 @@ from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.storage.group_commit import GroupCommit
-from kvstore.storage.keyspace import hash_of
+from kvstore.storage.keyspace import hash_of, slices_of
 from kvstore.storage.record import Record, ReplicaState
 
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
 """A change to one key, as (key, cache entry, previous record, the Paxos acceptor's decision)."""
+OnAccepted = Callable[[Sequence[tuple[bytes, Record | None, Record]], int], None]
+"""Receives accepted writes as (key, old record, new record), and the number of the disk commit that stores them."""
 
-BULK_KEYS_MIN = 6
+BULK_KEYS_MIN = 3
 """The number of keys that one message must change before the bulk path of write_all() is faster than single writes."""
 
 
@@ -49,16 +52,14 @@ class KeyStates:
         self.purging: dict[int, set[bytes]] = {}
         """For each partition whose tombstones are being purged, the keys that have changed since the purge began."""
         self._watermarks_ticket = 0
-        self.on_accepted: Callable[[bytes, Record | None, Record, int], None] = lambda *_: None
-        """Is called for each write that this replica accepts, except for records that recovery restores.
-
-        The arguments are the key, the old record, the new record and the number of the disk commit that stores it.
-        """
+        self._is_eviction_paused = False
+        self.on_accepted: OnAccepted = lambda *_: None
+        """Is called with the writes that this replica accepts, except for records that recovery restores."""
         self.preimage_hooks: list[Callable[[bytes, Record | None], None]] = []
         """One callback for each open snapshot. It receives each key that changes, and the key's previous record."""
 
-    def subscribe_accepted(self, on_accepted: Callable[[bytes, Record | None, Record, int], None]) -> None:
-        """Register the one callback that is called for every record that this replica accepts."""
+    def subscribe_accepted(self, on_accepted: OnAccepted) -> None:
+        """Register the one callback that receives every record that this replica accepts."""
         self.on_accepted = on_accepted
 
     def write(self, key: bytes, entry: CacheEntry | None, before: Record | None, decision: AcceptorDecision) -> int:
@@ -78,7 +79,7 @@ class KeyStates:
             for save_preimage in self.preimage_hooks:
                 save_preimage(key, before)
             if entry is not None and state.record is not None:
-                self.on_accepted(key, before, state.record, ticket)
+                self.on_accepted(((key, before, state.record),), ticket)
             old_digest = digest if digest is not None else digest_of_record(key, before)
             digest = digest_of_record(key, state.record)
             if digest != old_digest:
@@ -98,27 +99,37 @@ class KeyStates:
 
         Calling write() for each key would cost more than the work itself, and three replicas do that work for each put.
         The caller has already set the new state and the number of the next commit in each cache entry, which protects
-        the entry from eviction.
+        the entry from eviction. Afterwards the cache is shrunk to its memory limit, even if nothing has changed.
         """
-        is_bulk = len(changed) >= BULK_KEYS_MIN and not self.purging and not self.preimage_hooks
-        if not is_bulk or any(decision.displaced is not None for *_, decision in changed):
+        if len(changed) < BULK_KEYS_MIN or self.preimage_hooks:
             for change in changed:
                 self.write(*change)
-            return
-        changes = []
-        for key, entry, before, decision in changed:
-            old_digest = entry.digest
-            record = decision.state.record
-            if record is not before and record is not None:
-                self.on_accepted(key, before, record, entry.ticket)
-                entry.digest = digest = digest_of_record(key, record)
-                changes.append(
-                    (entry.position, digest_of_record(key, before) if old_digest is None else old_digest, digest)
-                )
-        leaves = self.trees.replace_digests(changes)
-        self.commits.put_all({key: decision.state for key, _, _, decision in changed}, leaves)
-        if self.cache.update_sizes([(key, entry) for key, entry, _, _ in changed]):
             self.shrink()
+            return
+        states = {}
+        entries = {}
+        accepted = []
+        digests = []
+        for key, entry, before, decision in changed:
+            states[key] = state = decision.state
+            entries[key] = entry
+            record = state.record
+            if record is not before and record is not None:
+                accepted.append((key, before, record))
+                old_digest = digest_of_record(key, before) if entry.digest is None else entry.digest
+                entry.digest = digest = digest_of_record(key, record)
+                digests.append((entry.position, old_digest, digest))
+                if decision.displaced is not None:
+                    self._write_displaced(key, decision.displaced)
+        if self.purging:
+            for key, partition in zip(states, slices_of(states, self.trees.partitions), strict=True):
+                if partition in self.purging:
+                    self.purging[partition].add(key)
+        ticket = self.commits.put_all(states, self.trees.replace_digests(digests))
+        if accepted:
+            self.on_accepted(accepted, ticket)
+        self.cache.update_sizes(entries)
+        self.shrink()
 
     def store_displaced(self, key: bytes, record: Record, on_durable: Callable[[], None]) -> None:
         """Save a weak write that was not applied, so that it can be proposed again. Call `on_durable` once it is on
@@ -140,19 +151,31 @@ class KeyStates:
             self.commits.set_leaf(*self.trees.replace_digest(hash_of(key), digest_of_record(key, record), 0))
         return self.commits.drop(key)
 
-    def cache_loaded(self, key: bytes, found: ReplicaState) -> None:
-        """Cache a key's state that was read from disk, after applying its partition's GC watermark and Paxos promise to
-        it.
-        """
-        updated = self.watermarks.apply(key, found)
-        self.cache.put(key, updated, 0 if updated is found else self._watermarks_ticket)
+    def cache_new(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
+        """Cache those keys that this replica has certainly never held, and return their entries."""
+        added = self.cache.add_new(keys)
+        self._apply_watermarks_to(added)
+        return added
+
+    def cache_loaded(self, found: Mapping[bytes, ReplicaState]) -> None:
+        """Cache states that were read from disk."""
+        self._apply_watermarks_to(self.cache.add_loaded(found))
+
+    def _apply_watermarks_to(self, added: Mapping[bytes, CacheEntry]) -> None:
+        """Apply the GC watermark and the Paxos promise of each key's partition to its new cache entry."""
+        watermarks = self.watermarks
+        if watermarks.gc_watermarks or watermarks.promises:
+            for key, entry in added.items():
+                if (updated := watermarks.apply(key, entry.state)) is not entry.state:
+                    entry.state = updated
+                    entry.ticket = self._watermarks_ticket
 
     def apply_watermarks(self, partition: int, ticket: int, *, absent_only: bool = False) -> None:
         """Update a partition's cached keys after its tombstone GC watermark or its partition-wide Paxos promise was
         raised.
 
         `ticket` is the number of the disk commit that stores the new value. With `absent_only`, keys that have a record
-        are skipped. Keys that are loaded later are updated by cache_loaded().
+        are skipped. Other keys are updated when they enter the cache.
         """
         self._watermarks_ticket = ticket
         for key, entry in self.cache.entries():
@@ -176,4 +199,15 @@ class KeyStates:
 
     def shrink(self) -> None:
         """Evict committed entries until the cache is within its memory limit."""
-        self.cache.shrink(self.commits.committed)
+        if not self._is_eviction_paused:
+            self.cache.shrink(self.commits.committed)
+
+    @contextmanager
+    def eviction_paused(self) -> Iterator[None]:
+        """Keep all cache entries until the end of the block, which must not await anything."""
+        self._is_eviction_paused = True
+        try:
+            yield
+        finally:
+            self._is_eviction_paused = False
+            self.shrink()

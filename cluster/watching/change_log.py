@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -75,38 +76,47 @@ class ChangeLog:
             if is_streaming and node_id not in topology.owners[partition]
         }
 
-    def add(self, key: bytes, before: Record | None, record: Record, ticket: int) -> None:
-        """Log that `record` has replaced `before` at `key`. `ticket` identifies the disk commit that stores the record.
+    def add(self, writes: Sequence[tuple[bytes, Record | None, Record]], ticket: int) -> None:
+        """Log writes, each given as (key, old record, new record). `ticket` is the disk commit that stores them.
 
         Internal keys are not logged. Neither is a record that only repeats the key's current version, unless a
         transaction locks or unlocks the key with it.
         """
-        if not key[0] or (
-            self._incoming_partitions and self._services.trees.partition_of(key) in self._incoming_partitions
-        ):
-            return
-        value = record.value
-        is_locked = record.content_type == INTENT_TYPE
-        rank = rank_of(record) if is_locked else 2 * record.version + (value is None)
-        size = len(value) if value else 0
-        previous_rank = rank_of(before) if before is not None else self._rank_of_absent_key(key) if rank % 2 else 1
-        if rank == previous_rank and not is_locked and not is_intent(before):
-            return
-        has_value = size <= VALUE_BYTES_MAX and not is_locked
-        if not has_value:
-            record = replace(record, value=None, fences=None, requests=None)
-            size = 0
-        elif record.requests is not None or record.fences is not None:
-            record = replace(record, fences=None, requests=None)
-        if self._page_bytes_left <= 0:
-            self._pages.append([])
-            self._page_bytes_left = PAGE_BYTES
-        self._pages[-1].append(ChangeLogEntry(self._end, key, record, has_value, rank, previous_rank))
-        self._page_bytes_left -= ENTRY_BYTES + len(key) + size
-        self._end += 1
-        self._ticket = ticket
-        while self._waiters:
-            self._waiters.popitem()[1].set()
+        if self._incoming_partitions:
+            partition_of = self._services.trees.partition_of
+            writes = [write for write in writes if partition_of(write[0]) not in self._incoming_partitions]
+        pages = self._pages
+        end = self._end
+        bytes_left = self._page_bytes_left
+        for key, before, record in writes:
+            if not key[0]:
+                continue
+            value = record.value
+            is_locked = record.content_type == INTENT_TYPE
+            rank = rank_of(record) if is_locked else 2 * record.version + (value is None)
+            size = len(value) if value else 0
+            previous_rank = rank_of(before) if before is not None else self._rank_of_absent_key(key) if rank & 1 else 1
+            if rank == previous_rank and not is_locked and not is_intent(before):
+                continue
+            has_value = size <= VALUE_BYTES_MAX and not is_locked
+            logged = record
+            if not has_value:
+                logged = replace(record, value=None, fences=None, requests=None)
+                size = 0
+            elif record.requests is not None or record.fences is not None:
+                logged = replace(record, fences=None, requests=None)
+            if bytes_left <= 0:
+                pages.append([])
+                bytes_left = PAGE_BYTES
+            pages[-1].append(ChangeLogEntry(end, key, logged, has_value, rank, previous_rank))
+            bytes_left -= ENTRY_BYTES + len(key) + size
+            end += 1
+        if end != self._end:
+            self._end = end
+            self._page_bytes_left = bytes_left
+            self._ticket = ticket
+            while self._waiters:
+                self._waiters.popitem()[1].set()
 
     def _rank_of_absent_key(self, key: bytes) -> int:
         """Return the rank (the place in a key's history) of a key that has no record.
