@@ -55,6 +55,9 @@ MEMBERS_CHANGED_METADATA = "members_changed"
 Writing this entry raises the schema version, so releases that assume fixed membership reject the data directory.
 """
 
+PURGEABLE_KEYS_MAX = 8_000
+"""The default number of keys that StorageEngine.purgeable returns. It bounds the memory that a purge uses."""
+
 
 class CorruptState(msgspec.Struct, frozen=True):
     """Returned instead of a key's state when its row fails the checksum. It must never be treated as a missing key."""
@@ -318,12 +321,14 @@ class StorageEngine(Protocol):
         says only which keys are worth reading. Raises StorageError.
         """
 
-    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
-        """Return the keys with hashes in [start, end) that garbage collection may purge up to `ballot_max`.
+    async def purgeable(
+        self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
+    ) -> list[bytes]:
+        """Return up to `limit` keys with hashes in [start, end) that garbage collection may purge up to `ballot_max`.
 
         These are tombstones, values that expired before `expired_before_ms`, and rows with only a promise. Neither
         their ballot nor their promise exceeds `ballot_max`. Keys with fencing tokens are excluded, because the tokens
-        must outlive the key.
+        must outlive the key. The keys are in no particular order.
         """
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:

@@ -1,7 +1,7 @@
 """The 32-bit key hash that assigns keys to partitions. It must be identical on every node and in every release.
 
 Partitions and hash tree leaves are both equal-sized ranges of this hash. Each partition or leaf is therefore one
-contiguous range in the database's hash index.
+contiguous range of hashes.
 
 The module also has end_of_prefix(), which turns a key prefix into a key range.
 """

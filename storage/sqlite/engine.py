@@ -16,6 +16,7 @@ from typing import TypeVar
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
+    PURGEABLE_KEYS_MAX,
     CommitFailed,
     CommitHitCorruption,
     CorruptState,
@@ -110,6 +111,11 @@ class SqliteEngine:
         """The reason why the write-ahead log lost committed transactions, or None if no loss is known."""
         return self.metadata.get(LOG_TRUNCATED_METADATA, b"").decode("utf-8", "replace") or None
 
+    @property
+    def legacy_indexes_reason(self) -> str | None:
+        """The reason why `open` could not replace an older release's slower indexes, or None if they are current."""
+        return self._writer.legacy_indexes_reason
+
     @staticmethod
     def set_aside(directory: Path) -> Path:
         """Rename a corrupt database so that a new one can be created, and return its new path."""
@@ -134,6 +140,7 @@ class SqliteEngine:
             self._writer.journalled = {}
             self._schedule_idle_flush()
             self._reader = await SqliteReader.open(self._directory.database, self._reader_cache_bytes, self._thread)
+            self._reader.has_legacy_indexes = self.legacy_indexes_reason is not None
         except sqlite3.Error as error:
             await self.close()
             error_type = DataDirectoryCorrupt if is_malformed(error) else DataDirectoryUnusable
@@ -153,7 +160,7 @@ class SqliteEngine:
     async def _transact(self, batch: StorageBatch) -> None:
         """Commit a batch in the writer thread. The caller must ensure that no other transaction is in progress."""
         plan = self._journal.plan(batch, self.commit_sequence + 1)
-        commit = partial(self._writer.commit, batch_statements(batch, plan), batch, plan)
+        commit = partial(self._writer.commit, batch_statements(batch, plan, self._writer.shard), batch, plan)
         self._in_flight = asyncio.get_running_loop().create_future()
         assert self._thread is not None
         await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan))
@@ -165,12 +172,11 @@ class SqliteEngine:
         reader = self._usable_reader()
         if not len(self._journal):
             return await reader.load(keys)
-        found: dict[bytes, ReplicaState | CorruptState] = {}
-        for key in keys:
-            state = self._journal.get(key)
-            if state is not None:
-                found[key] = state if state.watermark == NONE else ReplicaState(state.promised, state.record)
-        rest = [key for key in keys if key not in found]
+        found: dict[bytes, ReplicaState | CorruptState] = {
+            key: state if state.watermark == NONE else ReplicaState(state.promised, state.record)
+            for key, state in self._journal.get_many(keys).items()
+        }
+        rest = [key for key in keys if key not in found] if found else keys
         return found | await reader.load(rest) if rest else found
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
@@ -253,18 +259,21 @@ class SqliteEngine:
         rows = await self._usable_reader().expiring(prefix, after, from_ms, until_ms, limit)
         return sorted(dict(rows + journalled).items())[:limit]
 
-    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
-        """Return the keys in a range of key hashes that garbage collection may purge.
+    async def purgeable(
+        self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
+    ) -> list[bytes]:
+        """Return up to `limit` keys in a range of key hashes that garbage collection may purge.
 
         Journalled writes are flushed to the table only if they could change the result. They are almost always too
-        recent to purge, and most ranges have nothing to purge.
+        recent to purge, and they rarely replace a row that is old enough.
         """
         # Check the journal first, because a state may move from the journal to the table during the query.
         may_be_journalled = self._journal.may_promise_up_to(ballot_max)
-        found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms)
-        if found or may_be_journalled:
+        journalled = self._journal.key_views()
+        found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms, limit)
+        if may_be_journalled or not all(keys.isdisjoint(found) for keys in journalled):
             await self.flush_journal()
-            found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms)
+            found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms, limit)
         return found
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:

@@ -17,8 +17,10 @@ from struct import Struct
 from typing import Any
 from zlib import crc32
 
-_ABSENT = -1
-_HEADER = Struct("<10q")
+ABSENT = -1
+"""The length that the header checksum uses for a column that is NULL."""
+pack_header_numbers = Struct("<10q").pack
+"""Encodes the numbers that the header checksum covers. header_checksum() defines their order."""
 _HINT = Struct("<4q")
 _LENGTH = Struct("<q")
 _TRAILER = Struct("<I")
@@ -45,7 +47,7 @@ def header_checksum(
 
     Raises struct.error or TypeError if a column has an invalid type or range.
     """
-    numbers = _HEADER.pack(
+    numbers = pack_header_numbers(
         promised,
         ballot,
         version,
@@ -53,8 +55,8 @@ def header_checksum(
         expires_at_ms,
         len(key),
         len(content_type),
-        _ABSENT if fences is None else len(fences),
-        _ABSENT if value_size is None else value_size,
+        ABSENT if fences is None else len(fences),
+        ABSENT if value_size is None else value_size,
         checksum_of_value,
     )
     return crc32(b"".join((numbers, key, content_type, fences or b"")))

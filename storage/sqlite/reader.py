@@ -26,6 +26,7 @@ from kvstore.storage.keyspace import end_of_prefix, hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
+from kvstore.storage.sqlite.indexes import for_legacy_indexes
 from kvstore.storage.sqlite.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
 from kvstore.storage.sqlite.thread import WorkerThread
@@ -62,6 +63,8 @@ class SqliteReader:
     def __init__(self, database: Path, cache_bytes: int) -> None:
         self._connections = [ReadConnection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
         self._loads, self._scans, self._scrubs = self._connections
+        self.has_legacy_indexes = False
+        """True if the database still has the indexes of an older release (see indexes.py)."""
 
     @classmethod
     async def open(cls, database: Path, cache_bytes: int, daemon_thread: WorkerThread) -> SqliteReader:
@@ -169,7 +172,7 @@ class SqliteReader:
 
     async def _fetch_step(self, sql: str, parameters: tuple[bytes | int, ...]) -> list[SqlRow]:
         try:
-            return await self._scans.fetch(sql, parameters)
+            return await self._scans.fetch(self._for_indexes(sql), parameters)
         except sqlite3.Error as error:
             start = format_key(parameters[0]) if parameters else "the first row"
             error_type = CorruptPages if is_malformed(error) else StorageError
@@ -199,7 +202,7 @@ class SqliteReader:
         after = after or (start - 1, b"")
         while True:
             step = min(limit - len(rows), KEYS_PER_STEP)
-            found = await self._fetch_step(schema.ROWS_BY_HASH, (max(start, after[0]), end, *after, step + 1))
+            found = await self._fetch_step(schema.ROWS_BY_HASH, (max(start, after[0]), end, step + 1, *after))
             rows += [summarize_row(row[1:]) for row in found[:step] if _has_correct_hash(row)]
             if len(found) <= step:
                 return RowPage(rows, complete=True)
@@ -225,9 +228,9 @@ class SqliteReader:
             (row[0], row[1]) for row in await self._fetch_step(schema.EXPIRING, (*bounds, from_ms, until_ms, limit))
         ]
 
-    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
-        """Return the keys with hashes in [start, end) that garbage collection may purge."""
-        found = await self._fetch_step(schema.PURGEABLE, (start, end, ballot_max, expired_before_ms))
+    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int) -> list[bytes]:
+        """Return up to `limit` keys with hashes in [start, end) that garbage collection may purge."""
+        found = await self._fetch_step(schema.PURGEABLE, (start, end, ballot_max, expired_before_ms, limit))
         return [row[1] for row in found if _has_correct_hash(row)]
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
@@ -257,7 +260,10 @@ class SqliteReader:
         checks a page for malformed cells only when it first reads the page. Raises sqlite3.Error.
         """
         await self._scrubs.fetch(schema.DROP_PAGE_CACHE)
-        return await self._scrubs.fetch(sql, parameters)
+        return await self._scrubs.fetch(self._for_indexes(sql), parameters)
+
+    def _for_indexes(self, sql: str) -> str:
+        return for_legacy_indexes(sql) if self.has_legacy_indexes else sql
 
     async def close(self) -> None:
         """Wait for the queries in progress and close the read connections. Safe to call twice."""

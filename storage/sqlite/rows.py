@@ -6,7 +6,9 @@ Text is stored as BLOBs. With TEXT columns, one flipped bit that produces invali
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
@@ -15,12 +17,15 @@ from kvstore.storage.engine import CorruptState, RowSummary
 from kvstore.storage.fences import pack as pack_fences
 from kvstore.storage.fences import packed_fences_digest
 from kvstore.storage.fences import unpack as unpack_fences
+from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Lineage, Record, ReplicaState
 from kvstore.storage.request_log import RequestLog, request_log_digest
 from kvstore.storage.sqlite.integrity import (
+    ABSENT,
     append_checksum,
     header_checksum,
     hint_checksum,
+    pack_header_numbers,
     strip_checksum,
     value_checksum,
 )
@@ -36,6 +41,8 @@ SIZE = 10
 _VALUE = SIZE + 1
 _HISTORY = SIZE + 2
 """The index of the `history` column in a fetched row. Every query that selects the value also selects this column."""
+UPSERT_PARAMETERS = 13
+"""The number of parameters that upsert_parameters() returns for each row."""
 
 # This error handler can encode every Python string, so invalid bytes in a Content-Type header cannot fail a commit.
 _ANY_TEXT = "surrogatepass"
@@ -90,6 +97,43 @@ def record_row(key: bytes, state: ReplicaState) -> SqlRow:
     return (*header, checksum_of_value, checksum, value)
 
 
+def upsert_parameters(states: Iterable[tuple[bytes, ReplicaState]]) -> list[object]:
+    """Return the parameters of schema.upsert_records for all these states, as one flat list.
+
+    Each row has the columns of record_row(), then the history, then the key hash. Every written row passes through this
+    loop, so it computes the checksums of an ordinary record inline. The sqlite3 module binds an int or a bytearray
+    several times faster than None, a bool or bytes, so the loop uses those types where that costs nothing.
+    """
+    parameters: list[object] = []
+    content_type = ""
+    encoded_type = bytearray()
+    for key, state in states:
+        record = state.record
+        if record is None or record.fences:
+            parameters += (*record_row(key, state), history_column(key, record), hash_of(key))
+            continue
+        promised = state.promised
+        ballot = record.ballot
+        assert ballot > 0, "ballot 0 is reserved for rows without a record"
+        version = record.version
+        weak = 1 if record.weak else 0
+        expires_at_ms = record.expires_at_ms
+        if record.content_type != content_type:
+            content_type = record.content_type
+            encoded_type = bytearray(content_type, "utf-8", _ANY_TEXT)
+        value = record.value
+        size, checksum_of_value = (ABSENT, 0) if value is None else (len(value), crc32(value))
+        numbers = pack_header_numbers(
+            promised, ballot, version, weak, expires_at_ms, len(key), len(encoded_type), ABSENT, size, checksum_of_value
+        )
+        history = 0 if record.lineage is None and record.requests is None else history_column(key, record)
+        parameters += (
+            key, promised, ballot, version, weak, encoded_type, expires_at_ms, 0, checksum_of_value,
+            crc32(numbers + key + encoded_type), value, history, hash_of(key),
+        )  # fmt: skip
+    return parameters
+
+
 def history_column(key: bytes, record: Record | None) -> bytes | None:
     """Encode the `history` column, which holds the record fields that older releases do not know, with its own
     checksum.
@@ -141,6 +185,8 @@ def hint_of(row: SqlRow) -> Hint | CorruptState:
 
 def state_of(row: SqlRow) -> ReplicaState | CorruptState:
     """Decode a record row, with its value if that was selected. Return CorruptState if a checksum does not match."""
+    if len(row) > _HISTORY and (ordinary := _ordinary_state_of(row)) is not None:
+        return ordinary
     corruption = find_row_corruption(row)
     if corruption is not None:
         return CorruptState(f"the record of key {format_key(row[0])} {corruption}")
@@ -163,12 +209,38 @@ def state_of(row: SqlRow) -> ReplicaState | CorruptState:
     return ReplicaState(promised, record)
 
 
+def _ordinary_state_of(row: SqlRow) -> ReplicaState | None:
+    """Decode an intact record without fencing tokens or history, in half the time of the general code in state_of().
+
+    Return None for any other row.
+    """
+    key, promised, ballot, version, weak, content_type, expiry_ms, fences, of_value, checksum, _, value, history = row
+    if fences is not None or history is not None or not ballot:
+        return None
+    try:
+        size, computed = (ABSENT, 0) if value is None else (len(value), crc32(value))
+        numbers = pack_header_numbers(
+            promised, ballot, version, weak, expiry_ms, len(key), len(content_type), ABSENT, size, of_value
+        )
+        if computed != of_value or crc32(numbers + key + content_type) != checksum:
+            return None
+    except (struct.error, TypeError):
+        return None
+    if row[SIZE] != (None if value is None else size):
+        return None
+    record = Record(ballot, version, weak != 0, value, content_type.decode("utf-8", _ANY_TEXT), expiry_ms)
+    return ReplicaState(promised, record)
+
+
 def summarize_row(row: SqlRow) -> RowSummary:
     """Convert a row that was listed by key hash into a RowSummary, without verifying the row's checksums.
 
     A numeric column that is corrupt and no longer holds an integer is reported as 0.
     """
     key, promised, ballot, version, is_null, expires_at_ms, fences, history = row
+    has_integers = type(promised) is type(ballot) is type(version) is type(expires_at_ms) is int
+    if has_integers and fences is None and history is None:
+        return RowSummary(key, promised, ballot, version, bool(is_null) and ballot != NONE, expires_at_ms)
     numbers = [number if isinstance(number, int) else 0 for number in (promised, ballot, version, expires_at_ms)]
     digest_of_fences = packed_fences_digest(fences) if isinstance(fences, bytes) else 0
     is_tombstone = bool(is_null) and numbers[1] != NONE

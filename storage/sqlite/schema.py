@@ -4,9 +4,9 @@ A row of `records` is a promise without a record (ballot 0), a tombstone (ballot
 value comes after all header columns, so a large value is stored on overflow pages that a scan of headers never reads.
 `records` is a rowid table, because a WITHOUT ROWID table would move the values whenever its B-tree is rebalanced.
 
-The column `place` holds the key's hash (keyspace.hash_of), so a partition or a hash tree leaf is one range of an index.
+The column `place` holds the key's hash (keyspace.hash_of), so a partition or a hash tree leaf is one range of hashes.
 The hash is derived from the key and no checksum covers it, so code that reads rows by hash compares it with the key. An
-update changes neither the hash nor its index.
+update changes neither the hash nor the column `shard`. indexes.py defines that column and the indexes by hash.
 
 Some stored names differ from the terms in the code: `origin` is the version, `sole` marks an only-copy hint,
 `kept_aside` holds displaced writes, `facts` holds node metadata, and `folder` describes the data directory.
@@ -15,7 +15,16 @@ Some stored names differ from the terms in the code: `origin` is the version, `s
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
+
+from kvstore.storage.sqlite.indexes import (
+    HAS_SAME_PURGE_TIME,
+    HAS_SAME_SHARD,
+    IN_ANY_SHARD,
+    IS_DUE_FOR_PURGE,
+    MAY_BE_PURGED,
+)
 
 SCHEMA_VERSION = 4
 """The schema version of a new database. It is stored in PRAGMA user_version."""
@@ -79,13 +88,6 @@ _RECORD_COLUMNS = """
     checksum       INTEGER NOT NULL,
     value          BLOB"""
 
-MAY_BE_PURGED = "(value IS NULL OR expires_at_ms > 0)"
-"""The SQL condition for rows that garbage collection may purge: tombstones, values with a TTL, and rows without a
-record.
-
-A query must repeat this exact text, or SQLite does not use the partial index.
-"""
-
 STATE_JOURNAL = """CREATE TABLE state_journal (
     slot  INTEGER PRIMARY KEY,
     entry BLOB    NOT NULL
@@ -97,8 +99,6 @@ TABLES = (
     place          INTEGER NOT NULL,
     promised       INTEGER NOT NULL,{_RECORD_COLUMNS.format(origin=_ORIGIN)}
 )""",
-    "CREATE INDEX records_by_place ON records (place)",
-    f"CREATE INDEX records_to_purge ON records (place) WHERE {MAY_BE_PURGED}",
     f"""CREATE TABLE kept_aside (
     key            BLOB    NOT NULL,
     origin         INTEGER NOT NULL,{_RECORD_COLUMNS.format(origin="")},
@@ -221,23 +221,33 @@ def multi_row_statements(sizes: Mapping[int, str], rows: Sequence[Sequence[Any]]
     start = 0
     for size, sql in sizes.items():
         while len(rows) - start >= size:
-            yield sql, [field for row in rows[start : start + size] for field in row]
+            yield sql, list(chain.from_iterable(rows[start : start + size]))
             start += size
 
 
-def upsert_records(rows: int) -> str:
+def upsert_records(rows: int, *, has_shard: bool = True) -> str:
     """Return SQL that writes `rows` records with one statement, which releases the GIL only once.
 
-    The parameters of each row are those of rows.record_row, then the history, then the key hash. An update does not
-    change the key hash.
+    With `has_shard`, the first parameter is the shard of all inserted rows. The other parameters are those of
+    rows.upsert_parameters, in which 0 stands for NULL. An update changes neither the key hash nor the shard.
     """
-    return upsert("records", _UPSERTED_COLUMNS, _UPSERTED_COLUMNS[1:-1], rows)
+    columns = list(_UPSERTED_COLUMNS)
+    values = ["nullif(?, 0)" if column in ("fences", "history") else "?" for column in columns]
+    if has_shard:
+        columns.insert(0, "shard")
+        values.insert(0, "?1")
+    all_values = ", ".join([f"({', '.join(values)})"] * rows)
+    on_conflict = _on_conflict("key", _UPSERTED_COLUMNS[1:-1])
+    return f"INSERT INTO records ({', '.join(columns)}) VALUES {all_values} {on_conflict}"
 
 
-def upsert(table: str, columns: Sequence[str], updated: Sequence[str], rows: int = 1) -> str:
-    """Return SQL that inserts rows, or updates the `updated` columns if a row with the same first column exists."""
-    update = ", ".join(f"{column}=excluded.{column}" for column in updated)
-    return f"INSERT {_into(table, columns, rows)} ON CONFLICT ({columns[0]}) DO UPDATE SET {update}"
+def upsert(table: str, columns: Sequence[str], updated: Sequence[str]) -> str:
+    """Return SQL that inserts a row, or updates the `updated` columns if a row with the same first column exists."""
+    return f"INSERT {_into(table, columns, 1)} {_on_conflict(columns[0], updated)}"
+
+
+def _on_conflict(unique: str, updated: Sequence[str]) -> str:
+    return f"ON CONFLICT ({unique}) DO UPDATE SET {', '.join(f'{column}=excluded.{column}' for column in updated)}"
 
 
 def _into(table: str, columns: Sequence[str], rows: int) -> str:
@@ -287,14 +297,24 @@ def scan_records(values: bool, bounded: bool) -> str:
 KEYS = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT ?"
 """Lists keys through the same index that lookups use, so it returns every key that a lookup can find."""
 
-ROWS_BY_HASH = """SELECT place, key, promised, ballot, origin, value IS NULL, expires_at_ms, fences, history
-    FROM records INDEXED BY records_by_place
-    WHERE place >= ? AND place < ? AND (place, key) > (?, ?) ORDER BY place, key LIMIT ?"""
-"""Lists rows by key hash, without values. Parameters: start hash, end hash, the hash and key to resume after, limit."""
+_BY_HASH = f"FROM records INDEXED BY records_by_place WHERE {IN_ANY_SHARD}"
+_IN_WINDOW = f"""{_BY_HASH} place >= ?1 AND place <= coalesce(
+    (SELECT place {_BY_HASH} place > ?1 AND place < ?2 ORDER BY place LIMIT 1 OFFSET ?3 - 1), ?2 - 1)"""
+"""Selects the start of the hash range [?1, ?2), with at least ?3 rows above the hash ?1 if the range has that many.
 
-ESTIMATE_SIZE = """SELECT count(*), count(size), total(size), max(place) FROM (
-    SELECT place, length(key) + length(value) AS size FROM records INDEXED BY records_by_place
-    WHERE place >= ? AND place < ? ORDER BY place LIMIT ?)"""
+The rows of all shards must be sorted together. The subquery finds the last hash of the window in the index alone, and
+SQLite leaves each shard at the first entry that is too high. Only the rows in the window are read from the table.
+"""
+
+ROWS_BY_HASH = f"""SELECT place, key, promised, ballot, origin, typeof(value) = 'null', expires_at_ms, fences, history
+    {_IN_WINDOW} AND (place, key) > (?4, ?5) ORDER BY place, key LIMIT ?3"""
+"""Lists rows by key hash, without values. Parameters: start hash, end hash, limit, the hash and key to resume after.
+
+The start hash must not be below the hash to resume after.
+"""
+
+ESTIMATE_SIZE = f"""SELECT count(*), count(size), total(size), max(place) FROM (
+    SELECT place, length(key) + length(value) AS size {_IN_WINDOW} ORDER BY place LIMIT ?3)"""
 """Counts the first rows of a hash range and sums their sizes. Parameters: start hash, exclusive end hash, row limit."""
 
 LAST_ROW = "SELECT coalesce(max(rowid), 0) FROM records"
@@ -313,9 +333,9 @@ EXPIRING = """SELECT key, expires_at_ms FROM records
     WHERE key >= ? AND key < ? AND expires_at_ms BETWEEN ? AND ? ORDER BY key LIMIT ?"""
 
 PURGEABLE = f"""SELECT place, key FROM records INDEXED BY records_to_purge
-    WHERE {MAY_BE_PURGED} AND place >= ? AND place < ? AND max(ballot, promised) <= ?
-    AND (value IS NULL OR expires_at_ms < ?) AND fences IS NULL ORDER BY place"""
-"""Lists the keys that may be purged. Parameters: start hash, end hash, highest ballot, expiry cutoff in Unix ms."""
+    WHERE {IS_DUE_FOR_PURGE}{MAY_BE_PURGED} AND place >= ?1 AND place < ?2 AND max(ballot, promised) <= ?3
+    AND (typeof(value) = 'null' OR expires_at_ms < ?4) AND fences IS NULL LIMIT ?5"""
+"""Lists keys that may be purged. Parameters: start hash, end hash, highest ballot, expiry cutoff in Unix ms, limit."""
 
 _DISPLACED_COLUMNS = tuple(column for column in _COLUMNS if column != "promised")
 PUT_DISPLACED = f"INSERT OR REPLACE {_into('kept_aside', _DISPLACED_COLUMNS, 1)}"
@@ -370,10 +390,10 @@ DROP_PAGE_CACHE = "PRAGMA shrink_memory"
 _KEY_INDEX = "sqlite_autoindex_records_1"
 _ROW_IN_KEY_INDEX = f"""(SELECT found.rowid FROM records AS found INDEXED BY {_KEY_INDEX}
     WHERE found.key = looked_at.key AND typeof(found.promised) <> '')"""
-_IS_IN_HASH_INDEX = """EXISTS (SELECT 1 FROM records AS found INDEXED BY records_by_place
-    WHERE found.place = looked_at.place AND found.rowid = looked_at.rowid)"""
+_IS_IN_HASH_INDEX = f"""EXISTS (SELECT 1 FROM records AS found INDEXED BY records_by_place
+    WHERE {HAS_SAME_SHARD}found.place = looked_at.place AND found.rowid = looked_at.rowid)"""
 _IS_IN_PURGE_INDEX = f"""(NOT {MAY_BE_PURGED} OR EXISTS (SELECT 1 FROM records AS found INDEXED BY records_to_purge
-    WHERE {MAY_BE_PURGED} AND found.place = looked_at.place AND found.rowid = looked_at.rowid))"""
+    WHERE {HAS_SAME_PURGE_TIME}{MAY_BE_PURGED} AND found.place = looked_at.place AND found.rowid = looked_at.rowid))"""
 _SCRUB_SELECT = (
     f"SELECT rowid, {_ROW_IN_KEY_INDEX}, place, {_IS_IN_HASH_INDEX}, {_IS_IN_PURGE_INDEX}, "
     f"{_HEADER}, {VALUE_AND_HISTORY}"

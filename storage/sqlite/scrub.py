@@ -19,6 +19,8 @@ from kvstore.storage.engine import CorruptRow, CorruptState, RepairFailed, Scrub
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption
+from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD, for_legacy_indexes
+from kvstore.storage.sqlite.migration import has_column, has_legacy_indexes
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, hint_of, state_of
 
 ROWS_PER_STEP = 16
@@ -294,8 +296,9 @@ def repair_rows(
 
 def _recheck_row(connection: sqlite3.Connection, number: int) -> list[_CheckedRow]:
     """Return a list with the row if it is still corrupt, or an empty list if it has been rewritten or deleted."""
+    sql = for_legacy_indexes(schema.SCRUB_RECORD) if has_legacy_indexes(connection) else schema.SCRUB_RECORD
     try:
-        rows = connection.execute(schema.SCRUB_RECORD, (number,)).fetchall()
+        rows = connection.execute(sql, (number,)).fetchall()
     except sqlite3.DatabaseError as error:
         if not is_corruption(error):
             raise
@@ -330,6 +333,8 @@ def _delete_and_reindex(connection: sqlite3.Connection, checked_rows: Sequence[_
                 if not _has_correct_hash(checked_row)
             ],
         )
+        if has_column(connection, "shard"):
+            connection.executemany(RESET_INVALID_SHARD, [(rowid,) for rowid in kept])
         connection.execute("REINDEX records")
     if any(
         not isinstance(checked_row.row[SIZE], int) or checked_row.row[SIZE] >= OVERFLOW_BYTES_MIN

@@ -10,6 +10,7 @@ from kvstore.storage.engine import DataDirectoryCorrupt, DataDirectoryUnusable
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.integrity import blob_checksum, directory_checksum, matches_checksum
 from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, pack_entry
+from kvstore.storage.sqlite.migration import create_indexes
 from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
 
 
@@ -48,11 +49,6 @@ def verify_after_log_truncation(connection: sqlite3.Connection, truncation_reaso
     )
 
 
-def has_history_column(connection: sqlite3.Connection) -> bool:
-    """Return True if the records table has the `history` column, which older releases do not add."""
-    return any(column[1] == "history" for column in connection.execute("PRAGMA table_info(records)"))
-
-
 def checksum_error(database: Path, problem: str) -> DataDirectoryCorrupt:
     """Return the error for a checksum mismatch in data that the whole node depends on. `problem` describes it."""
     return DataDirectoryCorrupt(
@@ -89,8 +85,9 @@ def _create_tables(connection: sqlite3.Connection) -> None:
     """Create all tables in one transaction, so that a crash leaves either a complete database or an empty file."""
     incarnation = secrets.token_hex(16)
     connection.execute("BEGIN IMMEDIATE")
-    for statement in schema.TABLES:
+    for statement in (*schema.TABLES, schema.ADD_HISTORY_COLUMN):
         connection.execute(statement)
+    create_indexes(connection)
     connection.execute(schema.INSERT_DIRECTORY, (incarnation, 0, directory_checksum(incarnation, 0)))
     connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")

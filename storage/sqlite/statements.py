@@ -7,39 +7,42 @@ share one statement.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 
 from kvstore.storage.engine import MEMBERS_CHANGED_METADATA, StorageBatch
-from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.integrity import metadata_checksum
 from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, pack_entry
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan
-from kvstore.storage.sqlite.rows import displaced_row, hint_row, history_column, record_row
+from kvstore.storage.sqlite.rows import UPSERT_PARAMETERS, displaced_row, hint_row, upsert_parameters
 from kvstore.storage.sqlite.schema import Statement, multi_row_statements, sql_by_size
 
 SHARED_STATEMENT_BYTES_MAX = 64 << 10
 """A row whose value is larger than this gets its own SQL statement, because SQLite copies all parameters."""
 
 _UPSERTS = sql_by_size(schema.upsert_records)
+_LEGACY_UPSERTS = sql_by_size(partial(schema.upsert_records, has_shard=False))
 _DROPS = sql_by_size(schema.drop_records)
 _HINTS = sql_by_size(schema.put_hints)
 _HINT_DROPS = sql_by_size(schema.drop_hints)
 
 
-def batch_statements(batch: StorageBatch, plan: CommitPlan) -> list[Statement]:
+def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int | None) -> list[Statement]:
     """Return the SQL statements that write a batch, except for the hash tree leaves, which LeafSums writes.
 
     `plan` says which of the batch's keys go to the journal of recent writes and which go directly to the records table.
+    `shard` is the shard of the rows that are inserted, or None if the database has the legacy indexes.
     """
     statements: list[Statement] = []
     # The two lists never share a statement. If a key is in both, its direct state must be written last.
-    for states in (plan.flushed, plan.direct):
-        if states:
-            statements += _upserts(states)
+    if plan.flushed:
+        statements += _shared_upserts(plan.flushed, shard)  # The journal holds only small values.
+    if plan.direct:
+        statements += _upserts(plan.direct, shard)
     if batch.drop:
-        statements += multi_row_statements(_DROPS, [(key,) for key in batch.drop])
+        statements += multi_row_statements(_DROPS, [(key,) for key in sorted(batch.drop)])
     if plan.slot is not None:
         entry = pack_entry(plan.number, plan.encoded).ljust(plan.slot.size, b"\0")
         statements.append((schema.WRITE_JOURNAL_ENTRY, (plan.slot.row, entry)))
@@ -61,18 +64,25 @@ def batch_statements(batch: StorageBatch, plan: CommitPlan) -> list[Statement]:
     return statements
 
 
-def _upserts(states: Iterable[tuple[bytes, ReplicaState]]) -> Iterator[Statement]:
+def _upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) -> Iterator[Statement]:
     """Yield the statements that write these states in order: small rows together, and large rows one by one.
 
     SQLite copies all parameters of a statement several times, and keeps one copy until that statement runs again.
     """
-    small: list[Sequence[object]] = []
-    for key, state in states:
-        row = (*record_row(key, state), history_column(key, state.record), hash_of(key))
+    start = 0
+    for position, (_, state) in enumerate(states):
         if state.record is not None and len(state.record.value or b"") > SHARED_STATEMENT_BYTES_MAX:
-            yield from multi_row_statements(_UPSERTS, small)
-            yield from multi_row_statements(_UPSERTS, [row])
-            small = []
-        else:
-            small.append(row)
-    yield from multi_row_statements(_UPSERTS, small)
+            yield from _shared_upserts(states[start:position], shard)
+            yield from _shared_upserts([states[position]], shard)
+            start = position + 1
+    yield from _shared_upserts(states[start:], shard)
+
+
+def _shared_upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) -> Iterator[Statement]:
+    """Yield as few statements as possible that write these states in order."""
+    parameters = upsert_parameters(states)
+    start = 0
+    for rows, sql in (_LEGACY_UPSERTS if shard is None else _UPSERTS).items():
+        while (end := start + rows * UPSERT_PARAMETERS) <= len(parameters):
+            yield sql, parameters[start:end] if shard is None else [shard, *parameters[start:end]]
+            start = end

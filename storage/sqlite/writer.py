@@ -33,11 +33,13 @@ from kvstore.storage.sqlite.checkpoints import Checkpointer
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME, DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed, roll_back, rollback_on_error
 from kvstore.storage.sqlite.in_place_promises import in_place_promise_statements
+from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS
 from kvstore.storage.sqlite.integrity import directory_checksum, matches_checksum, metadata_checksum
 from kvstore.storage.sqlite.journals.journal_slots import CorruptJournalEntry, JournalSlots
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan
+from kvstore.storage.sqlite.migration import has_column, has_legacy_indexes, migrate_indexes
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.reserve import DiskReserve
 from kvstore.storage.sqlite.rows import decode_text
@@ -45,7 +47,6 @@ from kvstore.storage.sqlite.schema import Statement
 from kvstore.storage.sqlite.scrub import repair_rows
 from kvstore.storage.sqlite.startup import (
     checksum_error,
-    has_history_column,
     prepare_database,
     verify_after_log_truncation,
 )
@@ -70,12 +71,24 @@ class SqliteWriter:
         """The key states that were replayed from the journal of recent writes when the database was opened."""
         self.last_entry = 0
         self.journal_slots = JournalSlots()
+        self.legacy_indexes_reason: str | None = None
+        """The reason why the indexes of an older release could not be replaced, or None if the indexes are current."""
+        self._shard_position = 0
+        """A counter of written rows, which selects the shard."""
         self._directory = directory
         self._cache_bytes = cache_bytes
         self._connection: sqlite3.Connection | None = None
         self._failure: BaseException | None = None
         self._reserve = DiskReserve(directory.path / RESERVE_NAME)
         self._checkpointer = Checkpointer(directory, self._reserve)
+
+    @property
+    def shard(self) -> int | None:
+        """The shard for the rows of the next commit, or None if the database has the legacy indexes.
+
+        Any thread may read this property between two commits.
+        """
+        return self._shard_position // ROWS_PER_SHARD % SHARDS if self.legacy_indexes_reason is None else None
 
     def open(self) -> None:
         """Lock the data directory, open the database, and load the node's metadata and journals.
@@ -97,9 +110,13 @@ class SqliteWriter:
             self._load_state(connection)
             if truncation_reason is not None:
                 self._store_truncation_reason(connection, truncation_reason)
-            if not has_history_column(connection):
+            if not has_column(connection, "history"):
                 self._run_transaction(connection, partial(connection.execute, schema.ADD_HISTORY_COLUMN))
                 self._checkpointer.checkpoint(connection)
+            if has_legacy_indexes(connection):
+                self.legacy_indexes_reason = migrate_indexes(connection, self._directory.free_bytes()[0])
+                self._checkpointer.checkpoint(connection)
+            self._shard_position = self.commit_sequence * ROWS_PER_SHARD  # Restarts must not favour one shard.
         except (sqlite3.Error, OSError, RetryableWriteError) as error:
             error_type = DataDirectoryCorrupt if is_malformed(error) else DataDirectoryUnusable
             raise error_type(
@@ -266,8 +283,9 @@ class SqliteWriter:
             if not in_place:
                 raise
             direct = [(key, state) for key, state in plan.direct if key not in in_place]
-            statements = [*batch_statements(batch, replace(plan, direct=direct)), *in_place.values()]
+            statements = [*batch_statements(batch, replace(plan, direct=direct), self.shard), *in_place.values()]
             self._run_transaction(connection, execute)
+        self._shard_position += len(plan.flushed) + len(plan.direct)
         self.leaf_sums.on_committed(batch.leaves, **leaf_options)
         self.commit_sequence = sequence
         if not is_entry_only or sequence % LOG_CHECK_INTERVAL_COMMITS == 0:

@@ -16,6 +16,7 @@ from types import MappingProxyType
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
+    PURGEABLE_KEYS_MAX,
     CommitFailed,
     CorruptRow,
     CorruptState,
@@ -252,7 +253,9 @@ class MemoryEngine:
         expiries = [(entry.key, entry.record.expires_at_ms) for entry in page.entries]
         return [expiry for expiry in expiries if from_ms <= expiry[1] <= until_ms][:limit]
 
-    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
+    async def purgeable(
+        self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
+    ) -> list[bytes]:
         page = await self.rows(start, end, None, len(self.directory.states))
         return [
             row.key
@@ -260,7 +263,7 @@ class MemoryEngine:
             if max(row.ballot, row.promised) <= ballot_max
             and (row.ballot == NONE or row.tombstone or 0 < row.expires_at_ms < expired_before_ms)
             and not row.fences
-        ]
+        ][:limit]
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
         self._check_usable()

@@ -2,7 +2,7 @@
 
 Updating a row costs a B-tree search and a whole page in the write-ahead log. Under load, a transaction has many small
 rows spread over the table, so it stores them as a single journal entry instead. The rows are flushed later, a few at a
-time in key hash order, as part of ordinary transactions. If a key is written again before the flush, only its last
+time in key order, as part of ordinary transactions. If a key is written again before the flush, only its last
 state reaches the table. This is a log-structured merge tree (O'Neil et al., 1996) with SQLite's table as the last
 level.
 
@@ -20,14 +20,13 @@ may be retried.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from operator import attrgetter
+from collections.abc import Callable, Iterable, KeysView, Mapping, Sequence
+from operator import attrgetter, itemgetter
 
 import msgspec
 
 from kvstore.storage.ballot import BALLOT_MAX
 from kvstore.storage.engine import StorageBatch
-from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlot, JournalSlots
 from kvstore.storage.sqlite.journals.leaf_sums import pack_leaf_changes
@@ -49,8 +48,12 @@ FLUSH_ROWS = 16_384
 """The journal of recent writes is flushed to the table when it holds this many keys. This bounds its memory use."""
 FLUSH_BYTES = 16 * 1024 * 1024
 """The journal of recent writes is flushed to the table when it reaches this many bytes. This bounds its memory use."""
-FLUSH_STEP = 384
-"""The most rows that one transaction copies from the journal to the table. This adds about 2 ms to the commit."""
+FLUSH_STEP = 1_024
+"""The most rows that one transaction copies from the journal to the table. This adds about 8 ms to the commit.
+
+Only bulk writes reach this limit (see FLUSH_ROWS_PER_STATE). The rows of a step share index pages, so larger steps cost
+less per row.
+"""
 FLUSH_STEP_MIN = 16
 """Even the smallest transaction copies this many rows from the journal to the table, so that a flush makes progress."""
 FLUSH_ROWS_PER_STATE = 8
@@ -67,6 +70,7 @@ A busy node does not flush on a timer, because that would write rows more often 
 JournalEntry = list[tuple[bytes, ReplicaState | None]]
 """The (key, state) pairs in one journal entry. A state of None means that the table is up to date for that key."""
 _encode = msgspec.msgpack.Encoder().encode
+_key_of = itemgetter(0)
 _promise_of = attrgetter("promised")
 decode_entry = msgspec.msgpack.Decoder(tuple[JournalEntry, bytes]).decode
 """Decodes a stored journal entry into its (key, state) pairs and the encoded hash tree leaf changes of its commit."""
@@ -91,7 +95,7 @@ class CommitPlan(msgspec.Struct, gc=False):
     encoded: bytes
     """The encoded journal entry, or empty bytes if the transaction writes no entry."""
     direct: list[tuple[bytes, ReplicaState]]
-    """The new key states that bypass the journal and are written directly to the records table."""
+    """The new key states that bypass the journal and are written directly to the records table, in key order."""
     flushed: list[tuple[bytes, ReplicaState]]
     """The key states from earlier commits that this transaction copies from the journal to the records table."""
     flush_progress: int
@@ -128,7 +132,7 @@ class StateJournal:
         self._active = dict(states)
         self._flushing: dict[bytes, ReplicaState] = {}
         self._flush_keys: list[bytes] = []
-        """The keys that are being copied from the journal to the table, in hash order. Those before `_flush_position`
+        """The keys that are being copied from the journal to the table, in key order. Those before `_flush_position`
         are done.
         """
         self._flush_position = 0
@@ -171,6 +175,16 @@ class StateJournal:
         state = self._active.get(key)
         return state if state is not None else self._flushing.get(key)
 
+    def get_many(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState]:
+        """Return the journalled states of those keys that are in the journal."""
+        active = self._active
+        flushing = self._flushing
+        return {key: active.get(key) or flushing[key] for key in keys if key in active or key in flushing}
+
+    def key_views(self) -> tuple[KeysView[bytes], KeysView[bytes]]:
+        """Return two views that together hold the journalled keys. A flush does not remove keys from them."""
+        return self._active.keys(), self._flushing.keys()
+
     def all(self) -> Mapping[bytes, ReplicaState]:
         """Return the latest journalled state of every key in the journal."""
         return self._flushing | self._active
@@ -189,7 +203,7 @@ class StateJournal:
             return
         self._flushing = self._active
         self._active = {}
-        self._flush_keys = sorted(self._flushing, key=hash_of)
+        self._flush_keys = sorted(self._flushing)
         self._flush_position = 0
         self._flush_boundary = self.last
         self._bytes = 0
@@ -214,14 +228,16 @@ class StateJournal:
             direct = batch.states
             superseded = [key for key in (*direct, *batch.drop) if self._has(key)]
             encoded = _encode_entry(journalled, superseded, leaves) or b""
-        plan = CommitPlan(sequence, journalled, superseded, encoded, list(direct.items()), [], 0, 0, False, None)
+        rows = sorted(direct.items(), key=_key_of) if direct else []
+        plan = CommitPlan(sequence, journalled, superseded, encoded, rows, [], 0, 0, False, None)
         if self._flush_boundary and not self.is_write_blocked:
             step = FLUSH_STEP
             if batch.states:
                 step = min(step, max(FLUSH_STEP_MIN, FLUSH_ROWS_PER_STATE * len(batch.states)))
             keys = self._flush_keys[self._flush_position : self._flush_position + step]
             plan.flush_progress = len(keys)
-            plan.flushed = [(key, self._flushing[key]) for key in keys if key in self._flushing]
+            flushing = self._flushing
+            plan.flushed = [(key, flushing[key]) for key in keys if key in flushing]
             if self._flush_position + len(keys) == len(self._flush_keys):
                 plan.obsolete_up_to = self._flush_boundary
                 plan.clears_journal = self._flush_boundary == self.last and not encoded

@@ -9,7 +9,7 @@ import pytest
 from kvstore.storage.engine import OutOfDiskSpace, RowSummary, StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite import indexes, schema
 from kvstore.storage.sqlite.journals import leaf_sums
 from tests.integration.storage.database_files import open_engine, run_sql, write_database
 from tests.support.engine_directories import accepted
@@ -21,20 +21,27 @@ HASH_SPACE = 1 << 32
 
 
 @pytest.mark.parametrize(
-    ("query", "parameters", "index"),
-    [(schema.ROWS_BY_HASH, 5, "records_by_place"), (schema.PURGEABLE, 4, "records_to_purge")],
+    ("query", "parameters", "search"),
+    [
+        (schema.ROWS_BY_HASH, 5, "records_by_place (shard=? AND place>? AND place<?)"),
+        (schema.ESTIMATE_SIZE, 3, "records_by_place (shard=? AND place>? AND place<?)"),
+        (schema.PURGEABLE, 5, "records_to_purge (<expr>=? AND <expr><?)"),
+        (schema.SCRUB_RECORD, 1, "records_by_place (shard=? AND place=? AND rowid=?)"),
+        (schema.SCRUB_RECORD, 1, "records_to_purge (<expr>=? AND <expr>=? AND place=? AND rowid=?)"),
+    ],
+    ids=["rows", "size", "purgeable", "scrub of the hash index", "scrub of the purge index"],
 )
-async def test_hash_range_queries_use_an_index(tmp_path: Path, query: str, parameters: int, index: str) -> None:
+async def test_hash_range_queries_use_an_index(tmp_path: Path, query: str, parameters: int, search: str) -> None:
     database = await write_database(tmp_path)
     plan = [str(row[3]) for row in run_sql(database, f"EXPLAIN QUERY PLAN {query}", *[0] * parameters)]
-    assert f"SEARCH records USING INDEX {index} (place>? AND place<?)" in plan
-    assert not any("SCAN" in step for step in plan)
+    assert any(step.endswith(search) for step in plan), plan
+    assert not any(step.startswith(("SCAN records", "SCAN found")) for step in plan)
 
 
 async def test_updating_a_row_does_not_touch_the_hash_index(tmp_path: Path) -> None:
     database = await write_database(tmp_path)
     ((root,),) = run_sql(database, "SELECT rootpage FROM sqlite_master WHERE name = 'records_by_place'")
-    program = run_sql(database, f"EXPLAIN {schema.upsert_records(1)}", *[1] * 13)
+    program = run_sql(database, f"EXPLAIN {schema.upsert_records(1)}", *[1] * 14)
     (cursor,) = [step[2] for step in program if step[1] == "OpenWrite" and step[3] == root]
     touched = [step[1] for step in program if str(step[1]).startswith("Idx") and step[2] == cursor]
     assert touched == ["IdxInsert"], "only the insertion of a new row may touch the index"
@@ -47,7 +54,7 @@ async def test_purge_index_contains_only_rows_that_may_be_purged(tmp_path: Path)
     database = await write_database(
         tmp_path, StorageBatch(states), StorageBatch({b"7": ReplicaState(900, Record(900, 900, False, None))})
     )
-    query = f"SELECT key FROM records INDEXED BY records_to_purge WHERE {schema.MAY_BE_PURGED}"
+    query = f"SELECT key FROM records INDEXED BY records_to_purge WHERE {indexes.MAY_BE_PURGED}"
     assert {row[0] for row in run_sql(database, query)} == {b"gone", b"promise", b"expires", b"7"}
 
 
@@ -69,7 +76,7 @@ async def test_row_with_a_wrong_stored_hash_is_not_listed(tmp_path: Path) -> Non
         assert complete or len(page.rows) == 3
         found += [row.key for row in page.rows]
     assert found == remaining
-    assert await engine.purgeable(0, HASH_SPACE, 1000, 0) == remaining, (
+    assert sorted(await engine.purgeable(0, HASH_SPACE, 1000, 0), key=hash_of) == remaining, (
         "another partition's GC watermark must not apply"
     )
     await engine.close()

@@ -13,7 +13,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.storage.engine import CorruptRow, CorruptState, RepairFailed, StorageBatch, StorageEngine, StorageError
-from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.integration.storage.database_files import (
@@ -30,8 +29,8 @@ from tests.integration.storage.database_files import (
 )
 from tests.integration.storage.sample_states import KEY, KEY_COUNT, STATES, VICTIM, key_of, state_of
 
-ROWS = {key: row for row, key in enumerate(sorted(STATES, key=hash_of), 1)}
-"""The rowid of each key. The state journal writes rows in order of key hash."""
+ROWS = {key: row for row, key in enumerate(sorted(STATES), 1)}
+"""The rowid of each key. The state journal writes rows in key order."""
 ROW = ROWS[KEY]
 
 
@@ -271,9 +270,7 @@ async def test_several_corrupt_rows_are_repaired_in_one_call(database: Path) -> 
     engine = await open_engine(database.parent)
     findings = await scrub_all(engine, limit=20)
     deleted = (3, 50, 51, 52, 100, 250)
-    assert [finding.key for finding in findings] == sorted(
-        [key_of(number) for number in (*deleted, 200, 201)], key=hash_of
-    )
+    assert [finding.key for finding in findings] == sorted([key_of(number) for number in (*deleted, 200, 201)])
     await repair_and_verify(
         engine, database, findings, {**STATES, **{key_of(number): ReplicaState() for number in deleted}}
     )

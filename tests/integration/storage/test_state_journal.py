@@ -24,7 +24,6 @@ from kvstore.storage.engine import (
     OutOfDiskSpace,
     StorageBatch,
 )
-from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import JITTER_MAX, JITTER_MIN, SqliteEngine
@@ -209,14 +208,14 @@ async def test_large_batch_is_journalled_and_a_scan_flushes_it(tmp_path: Path) -
     await engine.close()
 
 
-async def test_rows_are_flushed_in_order_of_key_hash(tmp_path: Path) -> None:
+async def test_rows_are_flushed_in_key_order(tmp_path: Path) -> None:
     """In this order, many updates share one table page, and many new keys share one index page."""
     engine = await open_engine(tmp_path)
     await engine.write(StorageBatch(MANY_STATES))
     await engine.close()
     with contextlib.closing(sqlite3.connect(tmp_path / "kvstore.db")) as connection:
         found = [key for (key,) in connection.execute("SELECT key FROM records ORDER BY rowid")]
-    assert found == sorted(MANY_STATES, key=hash_of)
+    assert found == sorted(MANY_STATES)
 
 
 async def test_small_batch_is_written_directly_to_the_table(tmp_path: Path) -> None:

@@ -1,0 +1,74 @@
+"""The migration that replaces the legacy indexes of an older release's database with those of indexes.py."""
+
+from __future__ import annotations
+
+import sqlite3
+
+from kvstore.storage.sqlite import indexes
+from kvstore.storage.sqlite.errors import roll_back
+
+FREE_BYTES_PER_ROW = 128
+"""The free disk space that the migration requires for each row.
+
+A row's two index entries take up to 40 bytes. They are stored in the sorter's temporary file, in the write-ahead log
+and in the database.
+"""
+FREE_BYTES_MIN = 256 * 1024
+"""The free disk space that the migration requires in addition, for the pages that it changes in any database."""
+
+
+def has_column(connection: sqlite3.Connection, name: str) -> bool:
+    """Return True if the records table has this column. Older releases do not add `history` or `shard`."""
+    return any(column[1] == name for column in connection.execute("PRAGMA table_info(records)"))
+
+
+def has_legacy_indexes(connection: sqlite3.Connection) -> bool:
+    """Return True unless the database has both indexes of indexes.INDEXES."""
+    defined = {sql for (sql,) in connection.execute("SELECT sql FROM sqlite_master")}
+    return not defined.issuperset(indexes.INDEXES.values())
+
+
+def create_indexes(connection: sqlite3.Connection) -> None:
+    """Add the `shard` column and create or replace the indexes, as part of the caller's transaction."""
+    if not has_column(connection, "shard"):
+        connection.execute(f"ALTER TABLE records ADD COLUMN {indexes.SHARD_COLUMN}")
+    for name in indexes.INDEXES:
+        connection.execute(f"DROP INDEX IF EXISTS {name}")
+    for statement in (*indexes.INDEXES.values(), *indexes.PLANNER_STATISTICS):
+        connection.execute(statement)
+
+
+def migrate_indexes(connection: sqlite3.Connection, free_bytes: int) -> str | None:
+    """Replace the legacy indexes in one transaction. Return None on success, or the reason why nothing was changed.
+
+    The node also works with the legacy indexes, so a full disk or a corrupt page only postpones the migration to the
+    next start. Raises sqlite3.Error if the outcome of the commit is unknown.
+    """
+    (temp_store,) = connection.execute("PRAGMA temp_store").fetchone()
+    connection.execute("PRAGMA temp_store = FILE")  # In MEMORY mode, SQLite would sort a whole index in memory.
+    try:
+        return _replace_indexes(connection, free_bytes)
+    finally:
+        if not connection.in_transaction:
+            connection.execute(f"PRAGMA temp_store = {temp_store}")
+
+
+def _replace_indexes(connection: sqlite3.Connection, free_bytes: int) -> str | None:
+    try:
+        (rows,) = connection.execute("SELECT count(*) FROM records").fetchone()
+        needed = FREE_BYTES_MIN + rows * FREE_BYTES_PER_ROW
+        if free_bytes < needed:
+            return f"it needs {needed} bytes of free disk space, but only {free_bytes} are free"
+        connection.execute("BEGIN IMMEDIATE")
+        create_indexes(connection)
+    except sqlite3.DatabaseError as error:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+        return str(error)
+    try:
+        connection.execute("COMMIT")
+    except sqlite3.OperationalError as error:
+        if roll_back(connection, error) is None:
+            raise
+        return str(error)
+    return None
