@@ -164,7 +164,7 @@ class AdmissionController:
         self.begin(count)
         self._history.append((now_s, self.in_flight))
 
-    def end(self, took_s: float, is_done: bool, is_late: bool = False) -> None:
+    def end(self, took_s: float, is_done: bool, is_late: bool = False, count: int = 1) -> None:
         """Record that a request has finished.
 
         Args:
@@ -172,17 +172,18 @@ class AdmissionController:
             is_done: True if the request succeeded. Other failures than timeouts are not sampled, because they may have
                 waited for something other than the queue.
             is_late: True if the request timed out. See _take_timeouts().
+            count: The number of requests that finished in this way.
         """
-        self.in_flight -= 1
+        self.in_flight -= count
         if is_late and self.in_flight >= SHORT_QUEUE:
-            self._late += 1
-            self._late_total_s += took_s
+            self._late += count
+            self._late_total_s += took_s * count
         elif is_done:
             if took_s >= NO_WAIT_S:
-                self._count += 1
-                self._total_s += took_s
+                self._count += count
+                self._total_s += took_s * count
             else:
-                self._quick += 1
+                self._quick += count
 
     def expected_s(self) -> float:
         """Return the expected latency of a request that starts now, or 0 if there are no recent samples."""

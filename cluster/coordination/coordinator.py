@@ -13,6 +13,7 @@ that awaits the result, so cancelling that task does not cancel anything that wa
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -117,8 +118,7 @@ class Coordinator:
         first = requests[0]
         now_ms = context.ballots.now_ms()
         deadline_s = context.clock.monotonic_s() + timeout_s
-        puts = [(request.key, _put_of(request, now_ms)) for request in requests]
-        batch = ChangeBatch(puts, first.needed, deadline_s, on_outcomes)
+        batch = ChangeBatch(_puts_of(requests, now_ms), first.needed, deadline_s, on_outcomes)
         indexes: Sequence[int] = range(len(requests))
         if self._health.flags:
             rejections = {
@@ -162,17 +162,18 @@ class Coordinator:
             self._send_to(self._choose_primary(route, batch.needed, rejected_by), batch, indexes, rejected_by)
             return
         primaries: dict[_Route, int | ReplicasUnavailable] = {}
-        indexes_by_primary: dict[int | ReplicasUnavailable, list[int]] = {}
+        indexes_by_primary: defaultdict[int | ReplicasUnavailable, list[int]] = defaultdict(list)
         keys = [changes[index][0] for index in indexes]
+        may_lack_space = self._context.peer_health.has_unwritable_node
         for index, node_ids in zip(indexes, topology.replicas_of_each(keys), strict=True):
             key, change = changes[index]
-            route = node_ids, change_needs_disk_space(key, change)
+            route = node_ids, may_lack_space and change_needs_disk_space(key, change)
             if (primary := primaries.get(route)) is None:
                 primary = primaries[route] = self._choose_primary(route, batch.needed, rejected_by)
             if type(change) is PutChange and change.value is not None and len(change.value) > BATCHED_VALUE_BYTES_MAX:
                 self._send_to(primary, batch, (index,), rejected_by)
             else:
-                indexes_by_primary.setdefault(primary, []).append(index)
+                indexes_by_primary[primary].append(index)
         for primary, group in indexes_by_primary.items():
             self._send_to(primary, batch, group, rejected_by)
 
@@ -246,15 +247,21 @@ class Coordinator:
         return rejection
 
 
-def _put_of(request: WriteRequest, now_ms: int) -> PutChange:
-    return PutChange(
-        request.value,
-        request.content_type,
-        request.condition,
-        request.expires_at_ms(now_ms),
-        now_ms,
-        request.fence,
-        request.queue_ticket,
-        False,
-        request.request_id,
-    )
+def _puts_of(requests: Sequence[WriteRequest], now_ms: int) -> list[tuple[bytes, PutChange]]:
+    return [
+        (
+            request.key,
+            PutChange(
+                request.value,
+                request.content_type,
+                request.condition,
+                request.expires_at_ms(now_ms) if request.ttl_ms else 0,
+                now_ms,
+                request.fence,
+                request.queue_ticket,
+                False,
+                request.request_id,
+            ),
+        )
+        for request in requests
+    ]

@@ -181,6 +181,11 @@ class PeerHealth:
         """Return the given nodes that can serve reads, in their original order."""
         return [node_id for node_id in node_ids if self.is_readable(node_id)]
 
+    @property
+    def has_unwritable_node(self) -> bool:
+        """True if this node or a peer reports a health problem that may keep it from serving some writes."""
+        return bool(self._unwritable or self._own.flags)
+
     def writable(self, node_ids: Sequence[int], needs_space: bool = True) -> list[int]:
         """Return the given nodes that can serve writes, in their original order.
 

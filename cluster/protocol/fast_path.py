@@ -58,8 +58,7 @@ def accept_after_promises(key: bytes, put: PutChange, ballot: int, next_ballot: 
     Any promises for `ballot` must satisfy is_plain_promise(). Sending the accept uses up the ballot. If no majority
     grants it, the caller must continue with Proposer.resume().
     """
-    record = put.apply(None, ballot)
-    assert record is not None, "a plain put has no condition and no fence"
+    record = Record(ballot, ballot, False, put.value, put.content_type, put.expires_at_ms)
     return Accept(
         key, record if put.request_id is None else retries.unprepared_record(put.request_id, record), next_ballot
     )

@@ -107,7 +107,7 @@ class PreparedBallots:
         if base is None:
             self._ballots[key] = (ballot, NONE, watermark, None)
         else:
-            self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences), base.requests)
+            self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences) if base.fences else 0, base.requests)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
         """Remove and return the ballot that was promised in advance for the key, or None if it is missing or out of

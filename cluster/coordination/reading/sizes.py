@@ -44,6 +44,16 @@ class ValueSizes:
             return None
         return 0 if services.node_id in services.topology().replicas_of(key) else None
 
+    def cached_sizes(self, keys: Sequence[bytes]) -> list[int | None]:
+        """Return what cached_size() returns for each of the keys."""
+        services = self._services
+        topology = services.topology()
+        has_every_partition = topology.change is None and len(topology.replica_ids[0]) == len(topology.members)
+        if services.health.flags or not has_every_partition:
+            return list(map(self.cached_size, keys))
+        are_new = self._cache.key_filter.are_new(keys)
+        return [0 if is_new else self.cached_size(key) for key, is_new in zip(keys, are_new, strict=True)]
+
     async def look_up(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool = False) -> SizeEntries:
         """Return the value sizes of keys from one replica each, preferably this node. If that is slow, ask others too.
 
@@ -55,13 +65,15 @@ class ValueSizes:
         first: defaultdict[int, list[bytes]] = defaultdict(list)
         spare: defaultdict[int, list[bytes]] = defaultdict(list)
         count = topology.majority if quorum else 1
-        for key in keys:
+        keys_by_replicas: defaultdict[tuple[int, ...], list[bytes]] = defaultdict(list)
+        for key, replicas in zip(keys, topology.replicas_of_each(keys), strict=True):
+            keys_by_replicas[replicas].append(key)
+        for replicas, group in keys_by_replicas.items():
             node_ids = sorted(
-                services.context.peer_health.readable(topology.replicas_of(key)),
-                key=lambda node_id: node_id != services.node_id,
+                services.context.peer_health.readable(replicas), key=lambda node_id: node_id != services.node_id
             )
             for rank, node_id in enumerate(node_ids):
-                (first if rank < count else spare)[node_id].append(key)
+                (first if rank < count else spare)[node_id].extend(group)
         pending = {self._queue(node_id, group, timeout_s): group for node_id, group in first.items()}
         missing = Counter(key for group in first.values() for key in group)
         now_s = asyncio.get_running_loop().time

@@ -54,12 +54,13 @@ class FastPathRules:
         """Return True if the write may skip the Paxos prepare phase and use a ballot that no replica has promised."""
         if not is_unconditional_put(change):
             return False
-        if not self._contention.is_uncontended(partition_of(key, topology.partitions), self._prepared.own_state(key)):
+        own = self._prepared.own_state(key)
+        if not self._contention.is_uncontended(partition_of(key, topology.partitions), own):
             return False
-        if (request := retries.request_id_of(change)) is None:
+        if (request := change.request_id) is None:  # type: ignore[attr-defined]
             return True
         is_owner = self.may_use_ballot(key, NONE + 1, topology, change)
-        return is_owner and self.unprepared.may_skip_prepare(request, ballot, self._prepared.own_state(key))
+        return is_owner and self.unprepared.may_skip_prepare(request, ballot, own)
 
     def may_share_prepare(self, key: bytes, change: Change | Compute) -> bool:
         """Return True if a write that depends on the stored value can share its Paxos prepare message with other keys.

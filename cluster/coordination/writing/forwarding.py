@@ -196,8 +196,10 @@ class ForwardHandler:
             nonlocal count
             count -= len(outcomes)
             took_s = self._now_s() - began_s
-            for _, outcome in outcomes:
-                self.admission.end(took_s, type(outcome) in (WriteOk, OperationResult), type(outcome) is Unknown)
+            others = [outcome for _, outcome in outcomes if type(outcome) is not WriteOk]
+            self.admission.end(took_s, is_done=True, count=len(outcomes) - len(others))
+            for outcome in others:
+                self.admission.end(took_s, type(outcome) is OperationResult, type(outcome) is Unknown)
             respond(
                 token,
                 ForwardReply(outcomes[0][1]) if is_single else ForwardManyReply(list(outcomes), is_last=not count),
@@ -219,9 +221,10 @@ class ForwardHandler:
                 return reason
         topology = self._topology()
         peer_health = self._primary.context.peer_health
-        for partition in set(slices_of([key for key, _ in changes], topology.partitions)):
-            if not topology.holds_partition(self._own_id, partition):
-                return "this node holds no replica of the key"
-            if (reason := peer_health.isolation_reason(topology.replica_ids[partition], topology.majority)) is not None:
+        partitions = set(slices_of([key for key, _ in changes], topology.partitions))
+        if not all(map(partial(topology.holds_partition, self._own_id), partitions)):
+            return "this node holds no replica of the key"
+        for node_ids in set(map(topology.replica_ids.__getitem__, partitions)):
+            if (reason := peer_health.isolation_reason(node_ids, topology.majority)) is not None:
                 return reason
         return None

@@ -103,9 +103,11 @@ class Primary:
         changes = batch.changes
         is_new_single = len(indexes) == 1 and not from_cas_queue
         queues = self.queues
+        deadline_s = batch.deadline_s
+        start = self._tick_batch.add
         for index in indexes:
             key, change = changes[index]
-            write = PendingWrite(batch, index, key, change, batch.deadline_s)
+            write = PendingWrite(batch, index, key, change, deadline_s)
             if is_new_single and not self._admit(write):
                 return
             if is_new_single and (cas_change := cas_change_in(change)) is not None:
@@ -114,7 +116,7 @@ class Primary:
                 self._enqueue(write)
             else:
                 queues[key] = None
-                self._tick_batch.add(write)
+                start(write)
 
     def set_start_filter(self, may_start: Callable[[PendingWrite], bool] | None) -> None:
         """Install a callback that decides whether each write may start, or remove the callback by passing None.
@@ -186,21 +188,23 @@ class Primary:
         prepare_writes: list[PendingWrite] = []
         comparing_prepares: list[Prepare] = []
         comparing_writes: list[PendingWrite] = []
-        next_ballots = iter(self.context.ballots.next_ballots(len(writes)))
+        # Each write gets two ballots: one to propose under, and a higher one for the next write of its key.
+        ballots = iter(self.context.ballots.next_ballots(2 * len(writes)))
         expired_up_to = self.prepared.expired_up_to()
         available = vote_counter(writes, topology)(alive)
         if available < topology.n:
             self.contention.note_other_proposer()
-        for write in self._startable(writes):
+        take_prepared = self.prepared.take
+        may_skip_prepare = self._rules.may_skip_prepare
+        for write, ballot, next_ballot in zip(self._startable(writes), ballots, ballots, strict=False):
             key = write.key
             if available < write.batch.needed:
                 self.finish(write, ReplicasUnavailable(write.batch.needed, available, topology.names(alive)))
                 continue
-            prepared = self.prepared.take(key, expired_up_to)
+            prepared = take_prepared(key, expired_up_to)
             queue = self.queues[key]
             proposed = write
             accept = None
-            ballot = next(next_ballots)
             if prepared is None or not self._rules.may_use_ballot(key, prepared.ballot, topology, write.change):
                 prepared = None
             elif queue is not None and queue.waiting:
@@ -212,11 +216,8 @@ class Primary:
             if accept is not None:
                 accepts.append(accept)
                 accept_writes.append(proposed)
-            elif self._rules.may_skip_prepare(key, write.change, ballot, topology):
-                next_ballot = self.context.ballots.next_ballot()
-                unprepared_accepts.append(
-                    accept_after_promises(key, cast(PutChange, write.change), ballot, next_ballot)
-                )
+            elif may_skip_prepare(key, write.change, ballot, topology):
+                unprepared_accepts.append(accept_after_promises(key, write.change, ballot, next_ballot))  # type: ignore[arg-type]
                 unprepared_writes.append(write)
             elif is_plain_put(write.change):
                 prepares.append(Prepare(key, ballot))

@@ -13,6 +13,7 @@ work out what went wrong.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Generic, Protocol, TypeVar
 
@@ -84,13 +85,13 @@ class TickBatch:
         self._writes = []
         topology = self._topology()
         writable = self._context.peer_health.writable
-        groups: dict[ReplicaQuorum, list[PendingWrite]] = {}
+        groups: dict[ReplicaQuorum, list[PendingWrite]] = defaultdict(list)
         if topology.is_changed:  # The replication factor may have been lowered since the writes were submitted.
             for write in writes:
                 write.batch.needed = min(write.batch.needed, topology.n)
         keys = [write.key for write in writes]
         for voters, write in zip(topology.quorum_of_each(keys), writes, strict=True):
-            groups.setdefault(voters, []).append(write)
+            groups[voters].append(write)
         if self._in_any_order and len(groups) > 1:
             groups = _merge_groups(groups)
         for (node_ids, _), group in groups.items():
@@ -171,7 +172,7 @@ class Round(HasDeadline, Generic[OwnerType]):
         self._outstanding = set(targets)
         self.epoch = topology.epoch
         self.count_votes = vote_counter(writes, topology)
-        self.deadline_s = min([write.batch.replica_deadline_s for write in writes])
+        self.deadline_s = min([batch.replica_deadline_s for batch in {write.batch for write in writes}])
 
     # -- implemented by subclasses -----------------------------------------------------------------------------------
 
@@ -227,7 +228,13 @@ class Round(HasDeadline, Generic[OwnerType]):
         skipped_by = self._skipped_by
         count = self.count_votes
         quorum = self._quorum
-        if count(self._granted_by) >= quorum:
+        has_quorum = count(self._granted_by) >= quorum
+        if has_quorum and not skipped_by:
+            unanimous = list(self._undecided)
+            self._undecided = {}
+            call_safely(self.on_granted, unanimous, tuple(self._granted_by))
+            return
+        if has_quorum:
             unanimous = [position for position in self._undecided if position not in skipped_by]
             self._undecided = {position: None for position in self._undecided if position in skipped_by}
             if unanimous:
@@ -290,12 +297,14 @@ def split_accepts(accepts: list[Accept], writes: list[PendingWrite]) -> Iterator
     """Split Paxos accepts into messages of about ROUND_BYTES_MAX at most, and yield each message with its writes."""
     first = 0
     size = 0
-    for last, accept in enumerate(accepts, 1):
-        size += encoded_size(accept)
-        if size >= ROUND_BYTES_MAX or last == len(accepts):
+    for last, accept_size in enumerate(map(encoded_size, accepts), 1):
+        size += accept_size
+        if size >= ROUND_BYTES_MAX:
             yield AcceptMany(accepts[first:last]), writes[first:last]
             first = last
             size = 0
+    if size:
+        yield AcceptMany(accepts[first:]), writes[first:]
 
 
 def encoded_size(accept: Accept) -> int:

@@ -6,8 +6,9 @@ report its outcome, send its accept, or run Paxos again on its own.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
-from typing import Protocol, cast
+from typing import Protocol
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
@@ -65,18 +66,23 @@ class AcceptRound(Round[StrongRoundOwner]):
         primary = self.owner
         accepts = self.request.accepts
         names = self.topology.names(node_ids)
-        written: dict[ChangeBatch, list[tuple[int, WriteOk]]] = {}
+        written: defaultdict[ChangeBatch, list[tuple[int, WriteOk]]] = defaultdict(list)
         copies = self.count_votes(node_ids)
+        acks = len(node_ids)
+        writes = self.writes
+        unpromised = self.unpromised
+        queues = primary.queues
+        keep_prepared = primary.prepared.put
         for position in positions:
             accept = accepts[position]
-            write = self.writes[position]
+            write = writes[position]
             key = accept.key
             record = accept.record
-            if position not in self.unpromised:
-                primary.prepared.put(key, accept.next_ballot, record)
-            if primary.queues[key] is None and copies >= write.batch.needed and type(write.change) is PutChange:
+            if position not in unpromised:
+                keep_prepared(key, accept.next_ballot, record)
+            if queues[key] is None and copies >= write.batch.needed and type(write.change) is PutChange:
                 primary.release(key)
-                written.setdefault(write.batch, []).append((write.index, WriteOk(record.version, len(node_ids), names)))
+                written[write.batch].append((write.index, WriteOk(record.version, acks, names)))
             else:
                 primary.on_decided(write, self.topology, Chosen(record, node_ids))
         for batch, outcomes in written.items():
@@ -104,10 +110,11 @@ class PrepareRound(Round[StrongRoundOwner]):
         """Start the Paxos accept phase for the puts whose prepares a majority of replicas has granted."""
         next_ballots = self.context.ballots.next_ballots(len(positions))
         writes = [self.writes[position] for position in positions]
-        accepts = []
-        for position, write, next_ballot in zip(positions, writes, next_ballots, strict=True):
-            ballot = self.request.prepares[position].ballot
-            accepts.append(accept_after_promises(write.key, cast(PutChange, write.change), ballot, next_ballot))
+        prepares = self.request.prepares
+        accepts = [
+            accept_after_promises(write.key, write.change, prepares[position].ballot, next_ballot)  # type: ignore[arg-type]
+            for position, write, next_ballot in zip(positions, writes, next_ballots, strict=True)
+        ]
         self.owner.send_accepts(accepts, writes, self.targets, self.topology)
 
     def fall_back(self, position: int) -> None:

@@ -108,6 +108,9 @@ class NodeBackend(Protocol):
     def known_size(self, key: bytes) -> int | None:
         """Return the size of the key's stored value if this node has it in memory, or else None."""
 
+    def known_sizes(self, keys: Sequence[bytes]) -> Sequence[int | None]:
+        """Return what known_size() returns for each of the keys, which is cheaper than one call for each."""
+
     async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
         """Ask replicas for the sizes of the keys' stored values. With `quorum`, ask a majority of the replicas."""
 

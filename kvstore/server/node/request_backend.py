@@ -117,6 +117,10 @@ class RequestBackend:
         """Return the size of a key's value if this node knows it without a lookup, or None."""
         return self._cluster.sizes.cached_size(key) if self._state.is_serving else 0
 
+    def known_sizes(self, keys: Sequence[bytes]) -> Sequence[int | None]:
+        """Return what known_size() returns for each of the keys."""
+        return self._cluster.sizes.cached_sizes(keys) if self._state.is_serving else [0] * len(keys)
+
     async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
         """Fetch the sizes of the values of several keys from their replicas."""
         return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self._state.is_serving else {}

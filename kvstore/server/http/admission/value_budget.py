@@ -170,15 +170,11 @@ class ValueBudget:
 
         With `quorum`, ask a majority of replicas instead of the cache.
         """
-        known_size = self._backend.known_size
-        sizes = {}
-        unknown = []
-        for key in keys:
-            sizes[key] = size = None if quorum else known_size(key)
-            if size is None:
-                unknown.append(key)
+        keys = list(keys)
+        sizes = dict.fromkeys(keys) if quorum else dict(zip(keys, self._backend.known_sizes(keys), strict=True))
+        unknown = [key for key, size in sizes.items() if size is None]
         if unknown:
-            found = await self._look_up(context, set(unknown), quorum=quorum)
+            found = await self._look_up(context, unknown, quorum=quorum)
             sizes |= {key: found[key].size if key in found else 0 for key in unknown}
         return cast(Sizes, sizes)
 

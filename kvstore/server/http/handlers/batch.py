@@ -9,6 +9,7 @@ from __future__ import annotations
 from itertools import chain
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
+from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.handlers.batch_parsing import parse_batch, summarize
 from kvstore.server.http.handlers.batch_run import prepare_run
 from kvstore.server.http.handlers.kv import reparse_query
@@ -32,6 +33,6 @@ async def post_batch(context: RequestContext) -> Response:
     )
     results = await run.results(operations)
     receipt = batch_receipt(service.view, params.level)
-    if any("hinted" in result for result in results):
+    if params.level is not Level.STRONG and any("hinted" in result for result in results):
         receipt += HINTED  # each result says whether its own write was hinted
     return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n")

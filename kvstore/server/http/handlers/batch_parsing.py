@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Annotated, Any
 
 import msgspec
@@ -11,6 +12,7 @@ from msgspec import UNSET, Meta, Raw, Struct
 from kvstore.api import validation
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operation_json import BatchBody, BatchOperation
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.requests import (
     ReadRequest,
     WriteRequest,
@@ -45,6 +47,7 @@ ReceivedOperation = BatchOperation | Raw
 """An operation of a batch, either already decoded or still raw JSON."""
 _decode_batch = msgspec.json.Decoder(BatchBody).decode
 _encode = msgspec.json.Encoder().encode
+_valid_content_type = lru_cache(64)(validation.content_type)
 _PUT_ONLY_FIELDS = ("value", "value_base64", "content_type", "ttl")
 
 
@@ -79,7 +82,8 @@ def _parse_fast(body: bytes) -> Sequence[ReceivedOperation] | None:
         batch = _decode_batch(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
-    return batch.operations if _encode(batch).count(b'"') == body.count(b'"') else None
+    encoded = _encode(batch)  # The Python client sends exactly this encoding.
+    return batch.operations if encoded == body or encoded.count(b'"') == body.count(b'"') else None
 
 
 def summarize(received: ReceivedOperation) -> OperationSummary:
@@ -97,7 +101,9 @@ def parse_operation(
 ) -> ReadRequest | WriteRequest:
     """Validate one operation of a batch, and return it as a read or write request. Raises BadRequest."""
     operation = received if isinstance(received, BatchOperation) else decode_json(received, BatchOperation)
-    key = validation.key(operation.key.encode())
+    key = operation.key.encode()
+    if not 0 < len(key) <= KEY_BYTES_MAX or "\0" in operation.key:  # Text from JSON is always valid UTF-8.
+        validation.key(key)
     if operation.op == "get":
         reject_fields(operation, (*_PUT_ONLY_FIELDS, "if_match", "create"))
         return ReadRequest(
@@ -109,7 +115,7 @@ def parse_operation(
         content_type = ""
     else:
         value = parse_value(operation.value, operation.value_base64, value_bytes_max)
-        content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
+        content_type = _valid_content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
     level = params.level
     needed = params.writes_needed
     timeout_s = params.timeout_s

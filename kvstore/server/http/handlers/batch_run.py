@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -53,12 +53,16 @@ IN_FLIGHT_MAX = 128
 This many operations are enough to share network messages and disk commits efficiently, but too few to starve other
 requests.
 """
+DELETES_PER_BLOCK = 256
+"""How many deletes of a prefix delete may start in one event loop iteration. They take a few milliseconds on each node.
+Two such blocks are in flight, so that the nodes can process one while they wait for their disks to store the other.
+"""
 IN_FLIGHT_BYTES_MAX = BUDGET_BYTES // 2
 """The limit on the total size of the old and new values of a batch's operations in flight. An operation that exceeds
 the limit by itself runs alone.
 """
 REFILL_FRACTION = 0.5
-"""More operations of a batch start once the number in flight has dropped to this fraction of IN_FLIGHT_MAX.
+"""More operations of a batch start once the number in flight has dropped to this fraction of its limit.
 
 If each finished operation started the next one, operations would soon go out in small groups, and each group would need
 its own messages and commits.
@@ -69,6 +73,9 @@ KeyRequest = ReadRequest | WriteRequest
 IndexedRequest = tuple[int, KeyRequest]
 """The position of an operation in its batch, and the read or write request for that operation."""
 
+_PENDING: Result = {}
+"""Stands in for the result of an operation that has not finished."""
+_DELETED: Result = {"status": 200}
 log = structlog.get_logger()
 
 
@@ -107,6 +114,10 @@ class BatchRun:
         self._queued_by_key: dict[bytes, deque[IndexedRequest]] = {}
         """For each key, the operations that wait for an earlier operation on that key."""
         self._in_flight = 0
+        self._in_flight_max = IN_FLIGHT_MAX
+        self._starts_max = IN_FLIGHT_MAX
+        """The number of operations that may start in one event loop iteration."""
+        self._reports_versions = True
         self._unfinished = 0
         """The number of operations that have no result yet."""
         self._is_starting = False
@@ -120,12 +131,38 @@ class BatchRun:
         If this call is cancelled, no more operations start. Those in flight continue, and their results are dropped.
         Raises TooLarge before any operation starts if the values to write are too large in total.
         """
-        self._results = [{} for _ in operations]
+        self._results = [_PENDING] * len(operations)
         self._enqueue(operations)
+        await self._run()
+        return self._results
+
+    async def delete_all(self, keys: Collection[bytes]) -> list[Result]:
+        """Delete distinct keys that are known to be valid, and return the results of only those deletes that failed."""
+        params = self._params
+        level, needed, timeout_s = params.level, params.writes_needed, params.timeout_s
+        self._starts_max = DELETES_PER_BLOCK
+        self._in_flight_max = 2 * DELETES_PER_BLOCK
+        self._reports_versions = False
+        failures = []
+        if (access := self._service.access) is not None:
+            permitted = []
+            for key in keys:
+                try:
+                    access.require(self._caller, Permission.WRITE, key)
+                    permitted.append(key)
+                except Problem as problem:
+                    failures.append(problem_document(problem, "not-applied", self._request_id))
+            keys = permitted
+        self._results = [_PENDING] * len(keys)
+        self._ready.extend(enumerate([WriteRequest(key, None, "", level, needed, timeout_s) for key in keys]))
+        self._unfinished = len(keys)
+        await self._run()
+        return failures + [result for result in self._results if result is not _DELETED]
+
+    async def _run(self) -> None:
         if self._unfinished:
             self._start_ready()
             await self._finished
-        return self._results
 
     def audit_entries(self, operations: Sequence[ReceivedOperation]) -> Iterator[dict[str, object]]:
         """Yield an audit log entry for each operation, with its status if the operation has finished by then."""
@@ -139,26 +176,28 @@ class BatchRun:
         """Validate and authorise each operation, then queue it or store its error result. Raises TooLarge."""
         params = self._params
         value_bytes_max = self._service.value_bytes_max
+        access = self._service.access
         keys = set[bytes]()
         sent_bytes = 0
         for index, operation in enumerate(operations):
             try:
                 request = parse_operation(operation, params, value_bytes_max)
-                if (access := self._service.access) is not None:
+                if access is not None:
                     right = Permission.READ if type(request) is ReadRequest else Permission.WRITE
                     access.require(self._caller, right, request.key, request.fence)
             except KvstoreError as error:
                 self._results[index] = self._rejected_result(operation, Problem.from_error(error))
                 continue
             self._unfinished += 1
+            key = request.key
             if type(request) is WriteRequest:
-                self._written_keys.add(request.key)
+                self._written_keys.add(key)
                 if (sent_bytes := sent_bytes + len(request.value or b"")) > BATCH_BYTES_MAX:
                     continue  # the batch will be rejected, so only the total size matters
-            if request.key in keys:
-                self._queued_by_key.setdefault(request.key, deque()).append((index, request))
+            if key in keys:
+                self._queued_by_key.setdefault(key, deque()).append((index, request))
             else:
-                keys.add(request.key)
+                keys.add(key)
                 self._ready.append((index, request))
         check_sent(sent_bytes)
 
@@ -173,18 +212,18 @@ class BatchRun:
     def _start_ready(self) -> None:
         """Start as many ready operations as the limits allow.
 
-        An operation that finishes synchronously frees its capacity at once. Even then, at most IN_FLIGHT_MAX operations
-        start in one event loop iteration.
+        An operation that finishes synchronously frees its capacity at once. Even then, only a limited number of
+        operations start in one event loop iteration.
         """
         if self._is_starting:
             return  # called from within the loop below, which will use the free capacity
         self._is_starting = True
         started = 0
-        while self._ready and (capacity := IN_FLIGHT_MAX - self._in_flight) > 0 and not self._finished.done():
-            if started >= IN_FLIGHT_MAX:
+        while self._ready and (capacity := self._in_flight_max - self._in_flight) > 0 and not self._finished.done():
+            if started >= self._starts_max:
                 self._call_soon(self._start_ready)
                 break
-            count = min(capacity, IN_FLIGHT_MAX - started, len(self._ready))
+            count = min(capacity, self._starts_max - started, len(self._ready))
             group = [self._ready.popleft() for _ in range(count)] if self._sizes is None else self._take_fitting(count)
             if not group:
                 break
@@ -223,6 +262,7 @@ class BatchRun:
         Strong writes without a fencing token go to the cluster together. All other operations are sent one by one.
         """
         left_s = self._params.timeout_s - (self._clock() - self._started_s)
+        is_strong = self._params.level is Level.STRONG
         strong_writes: list[IndexedRequest] = []
         for item in group:
             request = item[1]
@@ -233,7 +273,7 @@ class BatchRun:
                     "Overloaded: the batch timed out before this operation started. Nothing was done. Send it again."
                 )
                 self._on_outcome(item, expired)
-            elif type(request) is WriteRequest and request.level is Level.STRONG and request.fence is None:
+            elif is_strong and type(request) is WriteRequest and request.fence is None:
                 strong_writes.append(item)
             else:
                 self._start_single(item, left_s)
@@ -242,8 +282,7 @@ class BatchRun:
 
     def _start_strong_writes(self, group: list[IndexedRequest], left_s: float) -> None:
         def on_outcomes(outcomes: WriteOutcomes) -> None:
-            for position, outcome in outcomes:
-                self._record_outcome(group[position], outcome)
+            self._record_outcomes(group, outcomes)
             self._advance()
 
         overload = self._service.overload
@@ -277,23 +316,32 @@ class BatchRun:
 
     def _on_outcome(self, item: IndexedRequest, outcome: Any) -> None:
         """Handle the end of an operation. `outcome` is the backend's outcome, or the exception that was raised."""
-        self._record_outcome(item, outcome)
+        self._record_outcomes((item,), ((0, outcome),))
         self._advance()
 
-    def _record_outcome(self, item: IndexedRequest, outcome: Any) -> None:
-        """Store the result of an operation, and make the next operation on the same key ready."""
-        index, request = item
-        if self._results[index] or self._finished.done():
-            if isinstance(outcome, Exception):
-                self._log_error(request, outcome)  # there is a result already, or the batch was cancelled
-            return
-        self._results[index] = self._build_result(request, outcome)
-        self._in_flight -= 1
-        if self._sizes is not None:
-            self._bytes_in_flight -= self._cost(request)
-        self._unfinished -= 1
-        if self._queued_by_key and (queued := self._queued_by_key.get(request.key)):
-            self._ready.appendleft(queued.popleft())
+    def _record_outcomes(self, group: Sequence[IndexedRequest], outcomes: Sequence[tuple[int, Any]]) -> None:
+        """Store the results of operations, and make the next operation on each of their keys ready.
+
+        Each outcome comes with the position of its operation in `group`.
+        """
+        results = self._results
+        is_over = self._finished.done()
+        finished = 0
+        for position, outcome in outcomes:
+            index, request = group[position]
+            if is_over or results[index]:
+                if isinstance(outcome, Exception):
+                    self._log_error(request, outcome)  # there is a result already, or the batch was cancelled
+                continue
+            is_reported = self._reports_versions or type(outcome) is not WriteOk
+            results[index] = self._build_result(request, outcome) if is_reported else _DELETED
+            finished += 1
+            if self._sizes is not None:
+                self._bytes_in_flight -= self._cost(request)
+            if self._queued_by_key and (queued := self._queued_by_key.get(request.key)):
+                self._ready.appendleft(queued.popleft())
+        self._in_flight -= finished
+        self._unfinished -= finished
 
     def _advance(self) -> None:
         """Finish the batch if every operation has a result. Otherwise start more operations if few are in flight."""
@@ -301,7 +349,7 @@ class BatchRun:
             return
         if not self._unfinished:
             self._finished.set_result(None)
-        elif self._ready and self._in_flight <= IN_FLIGHT_MAX * REFILL_FRACTION:
+        elif self._ready and self._in_flight <= self._in_flight_max * REFILL_FRACTION:
             self._start_ready()
 
     # -- results -----------------------------------------------------------------------------------------------------
@@ -349,11 +397,21 @@ def _response_too_large() -> Problem:
 
 async def prepare_run(context: RequestContext, operations: Sequence[ReceivedOperation], sent_bytes: int) -> BatchRun:
     """Reserve memory for a batch whose body has about `sent_bytes` bytes, and return its BatchRun. Raises Problem."""
-    names = (
+    names = [
         operation.key if type(operation) is BatchOperation else summarize(operation).key for operation in operations
-    )
+    ]
     keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
     sizes, left_s = await context.service.budget.reserve_batch(context, keys, sent_bytes)
-    fits_at_once = sent_bytes + sum(map(sizes.__getitem__, keys)) <= IN_FLIGHT_BYTES_MAX
+    return _new_run(context, sizes, sent_bytes + sum(map(sizes.__getitem__, keys)), left_s)
+
+
+async def prepare_deletes(context: RequestContext, sizes: Mapping[bytes, int]) -> BatchRun:
+    """Reserve memory to delete keys whose values have the given sizes, and return their BatchRun. Raises Problem."""
+    total_bytes = sum(sizes.values())
+    return _new_run(context, sizes, total_bytes, await context.service.budget.reserve(context, total_bytes))
+
+
+def _new_run(context: RequestContext, sizes: Mapping[bytes, int], total_bytes: int, left_s: float) -> BatchRun:
+    fits_at_once = total_bytes <= IN_FLIGHT_BYTES_MAX
     params = replace(context.params, timeout_s=left_s)
     return BatchRun(context.service, params, context.request_id, context.caller, None if fits_at_once else sizes)

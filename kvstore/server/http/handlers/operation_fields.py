@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from base64 import b64decode
+from binascii import a2b_base64
 
 from msgspec import UNSET, UnsetType
 
@@ -25,12 +25,11 @@ def parse_value(text: str | UnsetType, encoded: str | UnsetType, value_bytes_max
             "value", "give exactly one of the fields value (for text) and value_base64 (for binary data)"
         )
     try:
-        value = (
-            b64decode(encoded, validate=True) if encoded is not UNSET else text.encode() if text is not UNSET else b""
-        )
+        value = a2b_base64(encoded, strict_mode=True) if text is UNSET else text.encode()  # type: ignore[arg-type]
     except ValueError:
         raise invalid_parameter("value_base64", "the field must contain base64 (RFC 4648, with padding)") from None
-    validation.value_size(len(value), value_bytes_max)
+    if len(value) > value_bytes_max:
+        validation.value_size(len(value), value_bytes_max)
     return value
 
 

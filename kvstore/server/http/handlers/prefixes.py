@@ -8,14 +8,14 @@ and a client can show its progress.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.operation_json import BatchOperation
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
-from kvstore.server.http.handlers.batch_run import prepare_run
+from kvstore.server.http.handlers.batch_run import prepare_deletes
 from kvstore.server.http.handlers.listing import readable_page
 from kvstore.server.http.parsing.conditions import reject_conditions
 from kvstore.server.http.pipeline.context import RequestContext
@@ -31,6 +31,8 @@ DELETED_BYTES_MAX = 64 << 20
 """The limit on the total size of the values that a prefix delete removes per page. Replicas load each value to delete
 it, which takes time.
 """
+_Page = tuple[dict[bytes, int], bytes | None]
+"""The keys of one page with the sizes of their values, and the key after which the next page starts."""
 
 
 async def count(context: RequestContext) -> Response:
@@ -50,16 +52,15 @@ async def delete(context: RequestContext) -> Response:
     scan = _PrefixScan(context)
     deleted = 0
     try:
-        async for keys in scan.pages(None if context.params.limit else DELETED_BYTES_MAX):
-            operations = [BatchOperation("delete", key) for key in keys]
-            results = await (await prepare_run(context, operations, 0)).results(operations)
-            failures = [result for result in results if result["status"] != 200]
-            deleted += len(results) - len(failures)
-            context.audit_entries = [{"deleted": deleted}]
-            if failures:
-                worst = max(failures, key=lambda result: result["outcome"] == "unknown")
-                outcome: Outcome = "unknown" if worst["outcome"] == "unknown" else "not-applied"
-                raise Problem(str(worst["code"]), str(worst["detail"]), outcome=outcome)
+        async with aclosing(scan.pages(None if context.params.limit else DELETED_BYTES_MAX)) as pages:
+            async for sizes in pages:
+                failures = await (await prepare_deletes(context, sizes)).delete_all(sizes)
+                deleted += len(sizes) - len(failures)
+                context.audit_entries = [{"deleted": deleted}]
+                if failures:
+                    worst = max(failures, key=lambda result: result["outcome"] == "unknown")
+                    outcome: Outcome = "unknown" if worst["outcome"] == "unknown" else "not-applied"
+                    raise Problem(str(worst["code"]), str(worst["detail"]), outcome=outcome)
     except Problem as problem:
         if not deleted:
             raise
@@ -78,22 +79,50 @@ class _PrefixScan:
         self._context = context
         self._after: bytes | None = context.params.after.encode()
 
-    async def pages(self, bytes_max: int | None = None) -> AsyncIterator[list[str]]:
-        """Yield the keys page by page. `bytes_max` limits the total size of the values in one page."""
+    async def pages(self, bytes_max: int | None = None) -> AsyncGenerator[dict[bytes, int], None]:
+        """Yield the keys page by page, each with the size of its value.
+
+        The next page is read while the caller works on the current one. `bytes_max` limits the total size of the values
+        in one page.
+        """
         context = self._context
-        params = self._context.params
+        params = context.params
         now_s = asyncio.get_running_loop().time
-        while self._after is not None:
+        until_s = context.started_s + TIMEOUT_FRACTION * params.timeout_s
+        context.reauthenticate()
+        sizes, self._after = await self._read(params.after.encode(), bytes_max)
+        while self._after is not None and not params.limit and now_s() <= until_s:
+            reading = context.service.tasks.spawn(self._read_ahead(self._after, bytes_max), "list the keys of a prefix")
+            try:
+                yield sizes
+                if now_s() > until_s:
+                    return
+                context.has_waited = True  # a scan of several pages is slow without the node being overloaded
+                page = await reading
+            finally:
+                reading.cancel()
+            if isinstance(page, Exception):
+                raise page
             context.reauthenticate()
-            (entries, self._after), _ = await readable_page(context, self._after, params.limit or LIST_LIMIT_MAX)
-            keys = [key for key, _ in entries]
-            if keys and bytes_max is not None:
-                keys = next(in_chunks(keys, {key: entry.size for key, entry in entries}, bytes_max))
-                self._after = self._after if len(keys) == len(entries) else keys[-1]
-            yield [key.decode() for key in keys]
-            if params.limit or now_s() > context.started_s + TIMEOUT_FRACTION * params.timeout_s:
-                break
-            context.has_waited = True  # a scan of several pages is slow without the node being overloaded
+            sizes, self._after = page
+        yield sizes
+
+    async def _read_ahead(self, after: bytes, bytes_max: int | None) -> _Page | Exception:
+        """Read a page that may turn out not to be needed. An error is returned, so that it matters only if it is."""
+        try:
+            return await self._read(after, bytes_max)
+        except Exception as error:
+            return error
+
+    async def _read(self, after: bytes, bytes_max: int | None) -> _Page:
+        context = self._context
+        (entries, next_after), _ = await readable_page(context, after, context.params.limit or LIST_LIMIT_MAX)
+        sizes = {key: entry.size for key, entry in entries}
+        if bytes_max is not None and sum(sizes.values()) > bytes_max:
+            keys = next(in_chunks(sizes, sizes, bytes_max))
+            if len(keys) < len(sizes):
+                return {key: sizes[key] for key in keys}, keys[-1]
+        return sizes, next_after
 
     def response(self, **counts: int) -> Response:
         continuation = {} if self._after is None else {"next": self._after.decode()}
