@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
+from kvstore.cluster.membership.topology import ReplicaQuorum
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks import state
@@ -34,6 +36,7 @@ from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.storage.ballot import NONE
+from kvstore.storage.record import Record
 
 LOCK_PREFIX = state.lock_key("")
 VOTE_PREFIX = vote_key("")
@@ -214,6 +217,7 @@ class BackupRestorer:
                 partial(restore_vote, votes[key]) if key in votes else free_lock, STEP_TIMEOUT_S
             )
 
+        entries = [entry for entry in entries if entry.fences or entry.key.startswith(REGISTER_PREFIX)]
         votes = {entry.key: entry.value for entry in entries if entry.key.startswith(VOTE_PREFIX)}
         locks = {entry.key for entry in entries if entry.key.startswith(LOCK_PREFIX)}
         locks.update(state.lock_key(name) for entry in entries for name in entry.fences or ())
@@ -227,21 +231,34 @@ class BackupRestorer:
         await self._services.ballots_durable()
         context = self._context
         topology = self._services.topology()
+        accepts = [
+            Accept(entry.key, _restored_record(entry, ballot, fence), NONE)
+            for entry, ballot in zip(entries, ballots, strict=False)
+        ]
+        quorums = topology.quorum_of_each([entry.key for entry in entries])
+        accepts_by_quorum: dict[ReplicaQuorum, list[Accept]] = defaultdict(list)
+        for quorum, accept in zip(quorums, accepts, strict=True):
+            accepts_by_quorum[quorum].append(accept)
         accepts_by_node: dict[int, list[Accept]] = defaultdict(list)
-        for entry, ballot in zip(entries, ballots, strict=False):
-            accept = Accept(
-                entry.key, entry.to_record(ballot).with_fences(dict.fromkeys(entry.fences or (), fence)), NONE
-            )
-            for node_id in topology.replicas_of(entry.key):
-                accepts_by_node[node_id].append(accept)
+        for (node_ids, _), group in accepts_by_quorum.items():
+            for node_id in node_ids:
+                accepts_by_node[node_id] += group
 
         def is_enough(replies: dict[int, PeerResult]) -> bool:
-            holders: dict[bytes, list[int]] = defaultdict(list)
-            for node_id, reply in replies.items():
-                if isinstance(reply, AcceptedMany):
-                    for index in set(range(len(accepts_by_node[node_id]))).difference(reply.skipped):
-                        holders[accepts_by_node[node_id][index].key].append(node_id)
-            return all(topology.votes_of(item.key)(holders[item.key]) >= topology.majority for item in entries)
+            skipped = {
+                node_id: {accepts_by_node[node_id][index].key for index in reply.skipped}
+                for node_id, reply in replies.items()
+                if isinstance(reply, AcceptedMany)
+            }
+
+            def is_stored(key: bytes) -> bool:
+                replied = skipped.keys() & topology.replicas_of(key)
+                holders = [node_id for node_id in replied if key not in skipped[node_id]]
+                return topology.votes_of(key)(holders) >= topology.majority
+
+            # Keys with the same replicas have the same votes unless a replica skipped them, so one stands for all.
+            samples = [group[0].key for group in accepts_by_quorum.values()]
+            return all(map(is_stored, chain(samples, *skipped.values())))
 
         alive = filter(context.transport.is_alive, accepts_by_node)
         requests = {
@@ -253,3 +270,9 @@ class BackupRestorer:
             raise TooFewReplicas(
                 "too few replicas stored the data; `kvstore status` shows which nodes are down or have a full disk"
             )
+
+
+def _restored_record(entry: SnapshotEntry, ballot: int, fence: int) -> Record:
+    """Return the record for a backup entry, with the version `ballot` and its fencing tokens raised to `fence`."""
+    record = entry.to_record(ballot)
+    return record.with_fences(dict.fromkeys(entry.fences, fence)) if entry.fences else record
