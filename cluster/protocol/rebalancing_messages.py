@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from typing import ClassVar
+from zlib import crc32
 
 import msgspec
 
 from kvstore.storage.ballot import Ballot
 from kvstore.storage.engine import RowSummary
+from kvstore.storage.record import ReplicaState
+
+_decode_states = msgspec.msgpack.Decoder(list[ReplicaState | None]).decode
 
 
 class RebalancingAck(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
@@ -34,6 +38,8 @@ class ListPartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False,
     complete: bool
     watermark: Ballot
     promise: Ballot
+    digest: bytes | None = None
+    """The digest that replaces the rows, if the request asked for one. `rows` is then empty."""
 
 
 class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=53):
@@ -46,6 +52,8 @@ class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     partition: int
     after: tuple[int, bytes] | None
     limit: int
+    wants_digest: bool = False
+    """True to get a digest instead of the rows. A node before protocol version 11 ignores this and sends the rows."""
 
 
 class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):
@@ -53,6 +61,16 @@ class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, t
 
     states: bytes
     checksum: int
+
+    @classmethod
+    def from_states(cls, states: list[ReplicaState | None]) -> FetchStatesReply:
+        """Encode the states of the requested keys. None stands for a corrupt key."""
+        encoded = msgspec.msgpack.encode(states)
+        return cls(encoded, crc32(encoded))
+
+    def decode_states(self) -> list[ReplicaState | None] | None:
+        """Return the states in the order of the requested keys, or None if they do not match the checksum."""
+        return _decode_states(self.states) if crc32(self.states) == self.checksum else None
 
 
 class FetchStates(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54):

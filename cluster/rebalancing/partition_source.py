@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from zlib import crc32
 
-import msgspec
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
@@ -23,6 +21,7 @@ from kvstore.cluster.protocol.rebalancing_messages import (
     RebalancingAck,
     StreamRequest,
 )
+from kvstore.cluster.rebalancing.blocks import block_digest
 from kvstore.cluster.rebalancing.throttle import Throttle
 from kvstore.cluster.recovery.source import PAGE_ROWS_MAX
 from kvstore.storage.ballot import NONE
@@ -88,10 +87,12 @@ class PartitionSource:
                 page = await services.engine.rows(*bounds, after, min(max(limit, 1), PAGE_ROWS_MAX))
                 watermark = watermarks.gc_watermarks.get(partition, NONE)
                 promise = watermarks.promises.get(partition, NONE)
+                if request.wants_digest:
+                    digest = block_digest(page.rows, page.complete)
+                    return ListPartitionReply([], page.complete, watermark, promise, digest)
                 return ListPartitionReply(page.rows, page.complete, watermark, promise)
             case FetchStates():
-                encoded = msgspec.msgpack.encode(await self._load(request))
-                return FetchStatesReply(encoded, crc32(encoded))
+                return FetchStatesReply.from_states(await self._load(request))
             case RaiseWatermarks(watermark=watermark, promise=promise):
                 if watermark > watermarks.gc_watermarks.get(partition, NONE):
                     operations.raise_watermark(partition, watermark)
@@ -148,10 +149,11 @@ class PartitionSource:
         replica.barriers.invalidate(partition)
         while True:
             try:
-                if not (rows := await replica.partitions.drop(partition, self._throttle.begin_step())):
+                step = self._throttle.begin_step()
+                if not (rows := await replica.partitions.drop(partition, step.rows)):
                     return
                 self._store_dropped_count(dropped)
-                await self._throttle.end_step(rows)
+                await self._throttle.end_step(step, rows)
             except StorageError as error:
                 log.error("Failed to delete a moved partition; retrying", partition=partition, error=str(error))
                 await asyncio.sleep(RETRY_S)
@@ -161,11 +163,11 @@ class PartitionSource:
         remaining: range | None = None
         try:
             while remaining is None or remaining:
-                rows = self._throttle.begin_step()
+                step = self._throttle.begin_step()
                 remaining = await self._services.commits.run_exclusive(
-                    partial(self._services.engine.compact, remaining, rows)
+                    partial(self._services.engine.compact, remaining, step.rows)
                 )
-                await self._throttle.end_step(rows)
+                await self._throttle.end_step(step, step.rows)
         except StorageError as error:
             log.warning("Compaction failed: some disk space of moved partitions was not reclaimed", error=str(error))
         else:

@@ -2,7 +2,7 @@
 
 In the streaming phase every request needs both the old and the new majority, and a replica that lists its rows serves
 no request that needs less. So everything that the new replicas can lack is already on a majority of the old ones. One
-new replica goes through each partition page by page:
+new replica goes through each partition block by block (blocks.py compares the old replicas by digest):
 
 - If the old replicas agree on a key, an ordinary accept sends its record and promise to each new replica that lacks
   them.
@@ -17,12 +17,10 @@ down, because a weak write may exist on one replica only.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import TypeVar
-from zlib import crc32
 
 import msgspec
 
@@ -52,10 +50,11 @@ from kvstore.cluster.protocol.rebalancing_messages import (
     RaiseWatermarks,
     RebalancingAck,
 )
+from kvstore.cluster.rebalancing.blocks import expand_digests, plan_copies, rows_up_to
 from kvstore.cluster.rebalancing.partition_source import size_of
 from kvstore.cluster.rebalancing.throttle import Throttle
 from kvstore.cluster.recovery.plan import common_end
-from kvstore.cluster.replica.hash_trees import RowPosition, position_of
+from kvstore.cluster.replica.hash_trees import RowPosition
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import NONE
@@ -68,6 +67,11 @@ LISTED_PER_STEP = 4
 """The number of rows that can be listed for about the cost of copying one row."""
 COPY_BYTES = 1 << 20
 """The maximum number of bytes that a node which copies a partition requests from the source replica at a time."""
+CONCURRENT_PARTITIONS = 3
+"""The number of partitions that a node copies at once while no client is active.
+
+The old replicas then read the next block while the new replica stores the previous one.
+"""
 CONCURRENT_ROUNDS = 8
 """The most keys for which a partition transfer runs consensus rounds at once, because the replicas differ."""
 REPLY_TIMEOUT_S = 5.0
@@ -75,7 +79,6 @@ REPLY_TIMEOUT_S = 5.0
 RETRY_S = 0.25
 """The delay before blocked partition transfers are tried again."""
 Reply = TypeVar("Reply")
-Rows = Mapping[bytes, RowSummary]
 
 
 class StreamCheckpoint(msgspec.Struct):
@@ -95,9 +98,6 @@ class _StreamBlocked(Exception):
     """A partition transfer cannot continue right now. The message names the nodes that it is waiting for."""
 
 
-_decode_states = msgspec.msgpack.Decoder(list[ReplicaState | None]).decode
-
-
 class PartitionStream:
     """Runs the partition transfers that this node is responsible for in the streaming phase of a membership change."""
 
@@ -112,6 +112,8 @@ class PartitionStream:
             checkpoint if checkpoint.epoch == self._topology.epoch else StreamCheckpoint(self._topology.epoch)
         )
         self.wait_reason = ""
+        self._busy_lock = asyncio.Lock()
+        """While clients are active, this lock lets only one block be copied at a time."""
 
     @property
     def fractions_done(self) -> dict[int, float]:
@@ -125,15 +127,19 @@ class PartitionStream:
     async def run(self) -> None:
         """Transfer the partitions that this node is responsible for, retrying blocked ones, until cancelled."""
         while True:
-            for partition in self._topology.moving_partitions:
-                try:
-                    while partition not in self.checkpoint.done and self._is_responsible(partition):
-                        await self._transfer_page(partition)
-                        self._services.commits.set_metadata(STREAMED, msgspec.msgpack.encode(self.checkpoint))
-                        self.wait_reason = ""
-                except _StreamBlocked as reason:
-                    self.wait_reason = str(reason)
+            await for_each_concurrently(self._topology.moving_partitions, self._transfer, CONCURRENT_PARTITIONS)
             await asyncio.sleep(RETRY_S)
+
+    async def _transfer(self, partition: int) -> None:
+        """Copy a partition until it is done or blocked, if this node is responsible for it."""
+        try:
+            while partition not in self.checkpoint.done and self._is_responsible(partition):
+                async with self._busy_lock if self._throttle.is_busy else nullcontext():
+                    await self._transfer_block(partition)
+                self._services.commits.set_metadata(STREAMED, msgspec.msgpack.encode(self.checkpoint))
+                self.wait_reason = ""
+        except _StreamBlocked as reason:
+            self.wait_reason = str(reason)
 
     def _is_responsible(self, partition: int) -> bool:
         """Return True if this node is the one that copies a moving partition.
@@ -147,15 +153,15 @@ class PartitionStream:
             self._services.node_id, needs_space=False
         )
 
-    async def _transfer_page(self, partition: int) -> None:
-        """Copy the next page of a partition to its new replicas, and update the checkpoint."""
+    async def _transfer_block(self, partition: int) -> None:
+        """Copy the next block of a partition to its new replicas, and update the checkpoint."""
         old, new = self._topology.replica_sets[partition]
-        pages = await self._list_page(partition)
+        preferred, pages = await self._list_block(partition)
         end = common_end(pages.values())
-        rows = {node_id: _rows_up_to(page.rows, end) for node_id, page in pages.items()}
+        rows = rows_up_to(pages, end)
         sources = {node_id: rows[node_id] for node_id in old if node_id in rows}
         targets = {node_id: rows[node_id] for node_id in new if node_id in rows}
-        to_copy, to_resolve = plan_copies(sources, targets, partition)
+        to_copy, to_resolve = plan_copies(sources, targets, preferred)
         for (source, lacking), agreed in to_copy.items():
             to_resolve += await self._copy(partition, source, lacking, agreed)
         losing = [node_id for node_id in sources if node_id not in new]
@@ -170,19 +176,29 @@ class PartitionStream:
         self.checkpoint.reached.pop(partition, None)
         self.checkpoint.done.add(partition)
 
-    async def _list_page(self, partition: int) -> dict[int, ListPartitionReply]:
-        """Return the next page of rows from each available replica. Raises _StreamBlocked if too few are available."""
+    async def _list_block(self, partition: int) -> tuple[int, dict[int, ListPartitionReply]]:
+        """Return the id of the old replica to copy from, and the next block of rows of each available replica.
+
+        The other old replicas send their rows only if their digest differs. Raises _StreamBlocked if too few replicas
+        are available.
+        """
         node_ids = self._topology.replica_ids[partition]
         available = self._peer_health.readable(node_ids)
         if not self.has_required_replicas(partition, available):
             absent = ", ".join(self._topology.names(set(node_ids) - set(available)))
             raise _StreamBlocked(f"{absent}: down or unhealthy, but needed to copy partitions to their new replicas")
-        request = ListPartition(
-            partition, self.checkpoint.reached.get(partition), self._throttle.begin_step() * LISTED_PER_STEP
-        )
-        pages = await self._require_replies(available, request, ListPartitionReply)
-        await self._throttle.end_step(max(len(page.rows) for page in pages.values()) // LISTED_PER_STEP)
-        return pages
+        sources = [node_id for node_id in self._topology.replica_sets[partition][0] if node_id in available]
+        preferred = sources[partition % len(sources)]
+        step = self._throttle.begin_step()
+        for_rows = ListPartition(partition, self.checkpoint.reached.get(partition), step.rows * LISTED_PER_STEP)
+        for_digest = msgspec.structs.replace(for_rows, wants_digest=True)
+        requests = dict.fromkeys(available, for_rows) | dict.fromkeys(sources, for_digest) | {preferred: for_rows}
+        replies = await self._require_each(requests, ListPartitionReply)
+        pages = expand_digests(replies, replies[preferred])
+        differing = [node_id for node_id in available if node_id not in pages]
+        pages |= await self._require_replies(differing, for_rows, ListPartitionReply)
+        await self._throttle.end_step(step, max(len(page.rows) for page in pages.values()) // LISTED_PER_STEP)
+        return preferred, pages
 
     def has_required_replicas(self, partition: int, node_ids: Collection[int]) -> bool:
         """Return True if the given nodes are enough to transfer a partition.
@@ -201,13 +217,14 @@ class PartitionStream:
         not_copied: list[bytes] = []
         bytes_max = min(COPY_BYTES, self._throttle.bytes_per_s // 4)
         while rows:
-            keys = [row.key for row in rows[: self._throttle.begin_step()]]
+            step = self._throttle.begin_step()
+            keys = [row.key for row in rows[: step.rows]]
             states = await self._fetch(source, FetchStates(partition, keys, bytes_max))
             accepts = []
             size = 0
             for row, state in zip(rows, states, strict=False):
-                if state is not None and state.record is not None and state.ballot == row.ballot:
-                    accepts.append(Accept(row.key, state.record, state.promised))
+                if state is not None and (record := state.record) is not None and record.ballot == row.ballot:
+                    accepts.append(Accept(row.key, record, state.promised))
                     size += size_of(row.key, state) * len(lacking)
                 else:
                     not_copied.append(row.key)
@@ -220,16 +237,16 @@ class PartitionStream:
             ]
             self.checkpoint.keys += len(accepts) * len(lacking)
             self.checkpoint.bytes += size
-            await self._throttle.end_step(len(states) * len(lacking), size)
+            await self._throttle.end_step(step, len(states) * len(lacking), size)
         return not_copied
 
     async def _fetch(self, source: int, fetch: FetchStates) -> list[ReplicaState | None]:
         fetched = (await self._require_replies([source], fetch, FetchStatesReply))[source]
-        if crc32(fetched.states) != fetched.checksum:
+        if (states := fetched.decode_states()) is None:
             raise _StreamBlocked(
                 f"{self._topology.name_of(source)}: its partition data arrived with a wrong checksum; retrying"
             )
-        return _decode_states(fetched.states)
+        return states
 
     async def _resolve(self, losing: list[int], key: bytes) -> None:
         """Make the replicas agree on a key through a consensus round.
@@ -257,7 +274,11 @@ class PartitionStream:
         self, node_ids: Iterable[int], request: PeerRequest, reply_type: type[Reply]
     ) -> dict[int, Reply]:
         """Send a request to all given nodes, and return their replies. Raises _StreamBlocked unless all succeed."""
-        replies = await broadcast(self._services.context.transport, dict.fromkeys(node_ids, request), REPLY_TIMEOUT_S)
+        return await self._require_each(dict.fromkeys(node_ids, request), reply_type)
+
+    async def _require_each(self, requests: Mapping[int, PeerRequest], reply_type: type[Reply]) -> dict[int, Reply]:
+        """Send each node its own request, and return the replies. Raises _StreamBlocked unless all succeed."""
+        replies = await broadcast(self._services.context.transport, requests, REPLY_TIMEOUT_S)
         granted: dict[int, Reply] = {}
         for node_id, reply in replies.items():
             if not isinstance(reply, reply_type):
@@ -267,54 +288,3 @@ class PartitionStream:
                 )
             granted[node_id] = reply
         return granted
-
-
-def plan_copies(
-    sources: Mapping[int, Rows], targets: Mapping[int, Rows], rotation: int
-) -> tuple[dict[tuple[int, tuple[int, ...]], list[RowSummary]], list[bytes]]:
-    """Split a page of keys into those that can be copied and those that need a consensus round.
-
-    Args:
-        sources: The rows of each old replica, by node id.
-        targets: The rows of each new replica, by node id.
-        rotation: Any number. It selects among equally good sources, in order to spread the load.
-
-    Returns:
-        The rows to copy, grouped by (source id, ids of the replicas that lack them), and the keys on which the sources
-            differ.
-    """
-    to_copy: defaultdict[tuple[int, tuple[int, ...]], list[RowSummary]] = defaultdict(list)
-    to_resolve: list[bytes] = []
-    first, *others = sorted(sources, key=lambda node_id: (node_id + rotation) % len(sources))
-    for key in {key: None for rows in sources.values() for key in rows}:
-        source = first
-        row = sources[first].get(key)
-        for node_id in others:
-            other = sources[node_id].get(key)
-            if (
-                row is None
-                or other is None
-                or (other.ballot, other.fences, other.requests) != (row.ballot, row.fences, row.requests)
-            ):
-                row = None
-            elif other.promised > row.promised:
-                source = node_id
-                row = other
-        if row is None:
-            to_resolve.append(key)
-        elif lacking := tuple([node_id for node_id, rows in targets.items() if not _covers(rows.get(key), row)]):
-            to_copy[source, lacking].append(row)
-    return to_copy, to_resolve
-
-
-def _covers(existing: RowSummary | None, row: RowSummary) -> bool:
-    return (
-        existing is not None
-        and (existing.ballot, existing.fences) == (row.ballot, row.fences)
-        and existing.promised >= row.promised
-    )
-
-
-def _rows_up_to(rows: list[RowSummary], end: RowPosition | None) -> Rows:
-    count = len(rows) if end is None else bisect_right(rows, end, key=position_of)
-    return {row.key: row for row in rows[:count]}

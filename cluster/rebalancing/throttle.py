@@ -8,6 +8,7 @@ relieve it.
 from __future__ import annotations
 
 import asyncio
+from typing import NamedTuple
 
 from kvstore.cluster.runtime.clock import Clock
 
@@ -32,6 +33,14 @@ BUSY_S = 1.0
 """How long after the last client request a node keeps rebalancing at the reduced rate."""
 
 
+class Step(NamedTuple):
+    """One batch of rebalancing work."""
+
+    rows: int
+    """The maximum number of rows that the batch may handle."""
+    started_s: float
+
+
 class Throttle:
     """Sets the number of rows in each batch that this node handles during rebalancing, and the pause after it."""
 
@@ -42,7 +51,8 @@ class Throttle:
         """The number of client read and write messages that this node has handled. The node increments it."""
         self._requests_seen = 0
         self._busy_until_s = float("-inf")
-        self._step_started_s = self._now_s()
+        self._paused_until_s = float("-inf")
+        """The time at which the work done so far is within the rate limits. Concurrent steps share these limits."""
         self._step_duration_s = 0.0
         self.share = 1.0
         """This node's fraction of the row rate that rebalancing may use.
@@ -55,24 +65,26 @@ class Throttle:
         return BUSY_ROWS_PER_S * self.share * max(1, self.bytes_per_s / BYTES_PER_S)
 
     @property
-    def _is_busy(self) -> bool:
+    def is_busy(self) -> bool:
+        """Return True if this node has recently handled a client request."""
         if self.requests != self._requests_seen:
             self._requests_seen = self.requests
             self._busy_until_s = self._now_s() + BUSY_S
         return self._now_s() < self._busy_until_s
 
-    def begin_step(self) -> int:
-        """Start one batch of rebalancing work, and return the maximum number of rows that it may handle.
+    def begin_step(self) -> Step:
+        """Start one batch of rebalancing work.
 
         If recent batches were slow, this one may be larger, because client requests then hardly notice the extra delay.
         """
-        self._step_started_s = self._now_s()
-        rows = max(BUSY_STEP_ROWS, int(self._step_duration_s * self._rows_per_s / 2)) if self._is_busy else STEP_ROWS
-        return min(rows, STEP_ROWS)
+        rows = max(BUSY_STEP_ROWS, int(self._step_duration_s * self._rows_per_s / 2)) if self.is_busy else STEP_ROWS
+        return Step(min(rows, STEP_ROWS), self._now_s())
 
-    async def end_step(self, rows: int, size_bytes: int = 0) -> None:
+    async def end_step(self, step: Step, rows: int, size_bytes: int = 0) -> None:
         """Finish a batch of rebalancing work of `rows` and `size_bytes`, and sleep as the rate limits require."""
-        took_s = self._now_s() - self._step_started_s
+        now_s = self._now_s()
+        took_s = now_s - step.started_s
         self._step_duration_s = min(took_s, 1.5 * self._step_duration_s + 0.001)  # limits the effect of one slow step
-        due_s = max(size_bytes / self.bytes_per_s, rows / self._rows_per_s if self._is_busy else 0)
-        await asyncio.sleep(max(due_s - took_s, 0))
+        due_s = max(size_bytes / self.bytes_per_s, rows / self._rows_per_s if self.is_busy else 0)
+        self._paused_until_s = max(self._paused_until_s, step.started_s) + due_s
+        await asyncio.sleep(max(self._paused_until_s - now_s, 0))

@@ -39,6 +39,7 @@ from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, TransactionService
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE
+from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.loop import WALL_START_MS
 
@@ -219,6 +220,10 @@ def abort_even_after_switch(topology: Topology) -> Topology:
         before = structs.replace(change, placement=topology.owners, voters=voters)
         topology = structs.replace(topology, placement=change.placement, last_change=before)
     return abort_change(topology)
+
+
+def digest_only_keys(rows: Sequence[RowSummary], complete: bool) -> bytes:
+    return repr(([row.key for row in rows], complete)).encode()
 
 
 async def skip_drop(self: PartitionOperations, partition: int, limit: int) -> int:

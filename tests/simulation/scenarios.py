@@ -18,6 +18,7 @@ from tests.simulation.world import SimulatedWorld
 THREE_NODES = SimulationOptions(spares=1, clients=0, keys=12, partitions=8, timeout_s=8.0)
 ONE_NODE = SimulationOptions(nodes=1, spares=1, clients=0, keys=12, move_bytes_per_s=50, anti_entropy_interval_s=20.0)
 SLOW_ANTI_ENTROPY = SimulationOptions(clients=0, w_all=0.0, anti_entropy_interval_s=20.0)
+ONE_SPARE = SimulationOptions(spares=1, clients=0, keys=12, partitions=8, w_all=0.0, anti_entropy_interval_s=20.0)
 WITHIN_S = 10.0
 
 
@@ -98,6 +99,25 @@ async def displace_the_only_copy(world: SimulatedWorld) -> None:
     )
     world.loop.call_soon(context.submit, *arguments, context=process.lifetime.context)
     await read_back
+
+
+async def replace_the_only_copy(world: SimulatedWorld) -> None:
+    """Overwrite a key with a weak write that reaches only n2, and then replace n2. Use ONE_SPARE."""
+    operator = Operator(world, "operator", 0)
+    key = f"k{world.seed % world.options.keys}"
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    await operator.write("everywhere", 0, key, "everywhere", level=Level.WEAK)
+    await asyncio.sleep(WITHIN_S / 10)
+    world.network.isolate(2)
+    await operator.write("only", 2, key, "only", level=Level.WEAK)
+    for machine in world.members:
+        machine.kill("so that neither a hint nor a delayed message makes a second copy")
+    await asyncio.sleep(WITHIN_S / 2)
+    world.heal()
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    await world.wait_until(lambda: world.machines[0].process.transport.is_alive(2), WITHIN_S, "n2 is back")
+    await operator.commit(0, [Replace("n2", "n3")])
+    await world.wait_until(lambda: "n2" not in world.topology.by_name, WITHIN_S, "n2 is replaced")
 
 
 async def _write_initial_values(world: SimulatedWorld) -> Operator:

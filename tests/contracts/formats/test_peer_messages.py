@@ -81,3 +81,13 @@ def test_batched_prepares_are_decoded_with_and_without_summaries() -> None:
         "9313909193050607": PromisedMany([], summaries=[(5, 6, 7)]),
     }.items():
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
+
+
+def test_partition_listings_are_decoded_with_and_without_digests() -> None:
+    for sample, message in {
+        "943501c003": rebalancing.ListPartition(1, None, 3),
+        "953501c003c3": rebalancing.ListPartition(1, None, 3, wants_digest=True),
+        "953390c30102": rebalancing.ListPartitionReply([], True, 1, 2),
+        "963390c30102c40164": rebalancing.ListPartitionReply([], True, 1, 2, digest=b"d"),
+    }.items():
+        assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
