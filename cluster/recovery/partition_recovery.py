@@ -16,7 +16,7 @@ all are. A restart begins an unfinished recovery from the start, but most record
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 
 import structlog
@@ -24,6 +24,7 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.protocol.messages import ReadRecord, RecordReply
+from kvstore.cluster.protocol.rebalancing_messages import FetchStates, FetchStatesReply
 from kvstore.cluster.protocol.repair_messages import Inventory, InventoryReply, PromiseRaised, RaisePromise
 from kvstore.cluster.recovery.plan import common_end, plan_recovery, record_identities
 from kvstore.cluster.recovery.rounds import RecoveryRounds
@@ -38,8 +39,10 @@ CONCURRENT_PARTITIONS = 4
 """The number of partitions that are recovered at the same time."""
 PAGE_ROWS = 500
 """The number of rows that a recovering node requests from each replica at a time."""
+FETCH_BYTES = 1 << 20
+"""The approximate number of bytes of records that a recovering node requests at a time, which limits memory use."""
 CONCURRENT_FETCHES = 16
-"""The number of keys per partition that are fetched or resolved at the same time, which limits memory use."""
+"""The number of keys per partition that are fetched singly or resolved at the same time."""
 RETRY_S = 0.5
 """The delay before a partition whose recovery is blocked is tried again."""
 REPORT_S = 60.0
@@ -285,7 +288,7 @@ class PartitionRecovery:
         await self._restorer.forget(plan.to_drop)
         self.progress.keys_dropped += len(plan.to_drop)
         to_resolve = list(plan.to_resolve)
-        for batch in _batches(plan.to_fetch):
+        for batch in _batches(await self._copy_blocks(partition, plan.to_fetch, sources, ballot)):
             fetched = await asyncio.gather(*(self._fetch(key, plan.to_fetch[key], sources) for key in batch))
             records = {key: record for key, record in zip(batch, fetched, strict=True) if record is not None}
             to_resolve += [key for key in batch if key not in records]
@@ -298,6 +301,32 @@ class PartitionRecovery:
                 raise _RecoveryBlocked(f"Waiting for enough other replicas to agree on key {key!r}")
         self.progress.keys_kept += len(plan.to_keep)
         return end
+
+    async def _copy_blocks(
+        self, partition: int, to_fetch: Mapping[bytes, int], sources: list[int], ballot: int
+    ) -> list[bytes]:
+        """Copy records from one of the replicas in `sources`, with many keys in each request.
+
+        `to_fetch` gives the ballot that each key's record must have. Return the keys that were not copied, because
+        their records have changed or because the replica cannot send blocks.
+        """
+        source = sources[partition % len(sources)]
+        remaining = list(to_fetch)
+        changed: list[bytes] = []
+        while remaining and self._services.context.peer_health.supports_rebalancing(source):
+            reply = await self._rounds.send(source, FetchStates(partition, remaining, FETCH_BYTES))
+            if not isinstance(reply, FetchStatesReply) or not (states := reply.decode_states()):
+                break
+            records = {
+                key: state.record
+                for key, state in zip(remaining, states, strict=False)
+                if state is not None and state.ballot == to_fetch[key]
+            }
+            changed += [key for key in remaining[: len(states)] if key not in records]
+            remaining = remaining[len(states) :]
+            await self._commits.wait(await self._restorer.restore(records, ballot))
+            self.progress.keys_fetched += len(records)
+        return changed + remaining
 
     async def _own_rows(self, partition: int, after: RowPosition | None, end: RowPosition | None) -> list[RowSummary]:
         """Return this replica's rows of a partition, from the scan position `after` up to at least `end`."""
