@@ -11,8 +11,8 @@ from kvstore.cli.common.backup_files import check_progress
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
-from kvstore.tools.backup.chain import LENGTH_MAX, chain_entries, differences
-from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupWriter, omitted_by_prefix
+from kvstore.tools.backup.chain import LENGTH_MAX, chain_blocks, differences
+from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupWriter, entries_under, omitted_by_prefix
 from kvstore.tools.backup.snapshot_client import SnapshotDownload
 
 SNAPSHOT_ATTEMPTS = 12
@@ -68,9 +68,8 @@ async def _write_snapshot(
         path = path_for_time(download.snapshot.moment_ms)
         base = _base_reference(base_chain, path, snapshot.cluster_id)
         with BackupWriter(path, BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)) as writer:
-            async for entry in differences(chain_entries(base_chain), download.entries(show_progress)):
-                if entry.key.startswith(prefix.encode()):
-                    writer.add(entry)
+            async for block in differences(chain_blocks(base_chain), download.blocks(show_progress)):
+                writer.add_block(entries_under(prefix, block))
             writer.trailer.omitted = (*sorted(download.omitted), *omitted_by_prefix(prefix))
             backup = writer.finish(check_progress(progress, path))
         download.is_saved = not prefix

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from msgspec import Struct
 
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnOutcome, intent_of, txn_record_of
+from kvstore.cluster.model.keys import FIRST_USER_KEY
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.record import INTENT_TYPE
 
@@ -42,20 +43,32 @@ class SnapshotIntentResolver:
         self._snapshot_ms = snapshot_ms
         self._outcomes: dict[bytes, TxnOutcome | None] = {}
 
-    def resolve(self, entries: Iterable[SnapshotEntry]) -> Iterator[SnapshotEntry]:
-        """Yield a snapshot's entries, with the committed value for each key that a transaction had locked.
+    def resolve(self, entries: Iterable[SnapshotEntry]) -> list[SnapshotEntry]:
+        """Return the entries of the next page, with the committed value for each key that a transaction had locked.
 
         Expired values, and the internal records of transactions' outcomes, are left out.
         """
-        for found in entries:
-            if found.key.startswith(TXN_RECORD_PREFIX):
-                self._outcomes[found.key] = txn_record_of(found.to_record(found.version)).outcome
-                continue
-            entry = self._resolve_intent(found) if found.content_type == INTENT_TYPE else found
-            if 0 < entry.expires_at_ms <= self._snapshot_ms:
-                entry = SnapshotEntry(entry.key, entry.version, fences=entry.fences)
-            if not entry.is_empty:
-                yield entry
+        snapshot_ms = self._snapshot_ms
+        resolved = [
+            entry  # Nearly all entries are live values of application keys, so they pass without a function call.
+            if entry.key >= FIRST_USER_KEY
+            and entry.value is not None
+            and entry.content_type != INTENT_TYPE
+            and not 0 < entry.expires_at_ms <= snapshot_ms
+            else self._resolve_entry(entry)
+            for entry in entries
+        ]
+        return list(filter(None, resolved))
+
+    def _resolve_entry(self, found: SnapshotEntry) -> SnapshotEntry | None:
+        """Return the entry that belongs in the backup, or None if the key is left out."""
+        if found.key.startswith(TXN_RECORD_PREFIX):
+            self._outcomes[found.key] = txn_record_of(found.to_record(found.version)).outcome
+            return None
+        entry = self._resolve_intent(found) if found.content_type == INTENT_TYPE else found
+        if 0 < entry.expires_at_ms <= self._snapshot_ms:
+            entry = SnapshotEntry(entry.key, entry.version, fences=entry.fences)
+        return None if entry.is_empty else entry
 
     def _resolve_intent(self, entry: SnapshotEntry) -> SnapshotEntry:
         intent = intent_of(entry.to_record(entry.version))

@@ -6,23 +6,24 @@ because tombstones are purged after minutes and a write can take effect long aft
 
 from __future__ import annotations
 
-import heapq
+import itertools
 import os
+from bisect import bisect_right
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby
-from operator import attrgetter
 from pathlib import Path
 
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.tools.backup.file import PARTIAL_SUFFIX, SUFFIX, Backup, BackupError
+from kvstore.tools.backup.file import PARTIAL_SUFFIX, SUFFIX, Backup, BackupError, entry_key
 
 LENGTH_MAX = 100
 """The most files in a chain of one full backup and its incremental backups.
 
 The length is limited because all files of a chain are open at once.
 """
-_KEY = attrgetter("key")
+
+Block = list[SnapshotEntry]
+"""Consecutive entries of a backup or a snapshot, in key order."""
 
 
 def load_chain(paths: Sequence[Path]) -> list[Backup]:
@@ -91,32 +92,67 @@ def find_backups(paths: Iterable[Path]) -> list[Backup]:
 
 
 def chain_entries(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
+    """Iterate over the entries of chain_blocks() one by one."""
+    return itertools.chain.from_iterable(chain_blocks(chain))
+
+
+def chain_blocks(chain: Sequence[Backup]) -> Iterator[Block]:
     """Merge a full backup with its incremental backups, and yield the resulting key-value entries in key order.
 
-    Raises BackupError or OSError if a file is corrupt or cannot be read.
+    No block is empty. Raises BackupError or OSError if a file is corrupt or cannot be read.
     """
-    for _, versions in groupby(heapq.merge(*(backup.entries() for backup in reversed(chain)), key=_KEY), _KEY):
-        if not (newest := next(versions)).is_empty:
-            yield newest
+    readers = [_BlockReader(backup.blocks()) for backup in chain]
+    while readers := [reader for reader in readers if reader.has_more()]:
+        last = min(reader.block[-1].key for reader in readers)
+        merged, *newer = filter(None, [_take_through(reader.block, last) for reader in readers])
+        if newer:
+            newest = {entry.key: entry for block in (merged, *newer) for entry in block}
+            merged = sorted(newest.values(), key=entry_key)
+        if present := [entry for entry in merged if entry.value is not None or not entry.is_empty]:
+            yield present
 
 
-async def differences(
-    before: Iterator[SnapshotEntry], now: AsyncIterator[SnapshotEntry]
-) -> AsyncIterator[SnapshotEntry]:
+async def differences(before: Iterator[Block], now: AsyncIterator[Block]) -> AsyncIterator[Block]:
     """Yield the key-value entries that an incremental backup needs in order to turn `before` into `now`.
 
-    Both inputs and the output are in key order. A deleted key is yielded as an entry without a value.
+    Both inputs and the output are in key order, and the blocks of the inputs are consumed. A deleted key is yielded as
+    an entry without a value.
     """
-    old = next(before, None)
-    async for entry in now:
-        is_same = False
-        while old is not None and old.key <= entry.key:
-            if old.key < entry.key:
-                yield SnapshotEntry(old.key)
-            is_same = old == entry
-            old = next(before, None)
-        if not is_same:
-            yield entry
-    while old is not None:
-        yield SnapshotEntry(old.key)
-        old = next(before, None)
+    old = _BlockReader(before)
+    async for block in now:
+        while block and old.has_more():
+            last = min(old.block[-1].key, block[-1].key)
+            yield _changes(_take_through(old.block, last), _take_through(block, last))
+        yield block
+    while old.has_more():
+        yield _changes(_take_through(old.block, old.block[-1].key), [])
+
+
+def _changes(before: Block, now: Block) -> Block:
+    """Return the entries that turn `before` into `now`. Both blocks cover the same range of keys."""
+    if before == now:
+        return []
+    unmatched = {entry.key: entry for entry in before}
+    changed = [entry for entry in now if unmatched.pop(entry.key, None) != entry]
+    return sorted([*changed, *map(SnapshotEntry, unmatched)], key=entry_key)
+
+
+def _take_through(block: Block, last: bytes) -> Block:
+    """Remove the entries up to and including the key `last` from the block, and return them."""
+    end = bisect_right(block, last, key=entry_key)
+    taken = block[:end]
+    del block[:end]
+    return taken
+
+
+class _BlockReader:
+    """Holds the unused entries of the current block of an iterator."""
+
+    def __init__(self, blocks: Iterator[Block]) -> None:
+        self._blocks = filter(None, blocks)
+        self.block: Block = []
+
+    def has_more(self) -> bool:
+        """Read the next block if the current one is used up. Return False if there are no more entries."""
+        self.block = self.block or next(self._blocks, [])
+        return bool(self.block)

@@ -12,15 +12,19 @@ from __future__ import annotations
 import glob
 import os
 import zlib
-from collections.abc import Callable, Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from itertools import accumulate, chain
+from operator import attrgetter, lt
 from pathlib import Path
 from tempfile import mkstemp
 
 from msgspec import DecodeError, Struct, field, msgpack
 
 from kvstore.api.platforms import IS_POSIX
+from kvstore.cluster.model.keys import FIRST_USER_KEY
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.storage.fsync import sync_parent_directories
@@ -41,6 +45,7 @@ ENTRY_BYTES = 64
 """The estimated size of one key's metadata in a backup, in addition to the key and the value themselves."""
 _LOCKS = state.lock_key("")
 
+entry_key = attrgetter("key")
 OnProgress = Callable[[float], None]
 """A callback that receives the completed fraction of the work, from 0 to 1."""
 
@@ -81,20 +86,22 @@ class BackupTrailer(Struct, tag="tail"):
     omitted: tuple[str, ...] = field(default=(), name="lacks")
     """A description of each kind of data that was left out of the backup."""
 
-    def count(self, entry: SnapshotEntry) -> None:
-        """Update the backup's totals and maximum values to include one more key."""
-        self.version = max(self.version, entry.version)
-        if entry.fences:
-            self.fence = max(self.fence, *entry.fences.values())
-        if entry.is_user_value:
-            self.keys += 1
-            self.value_bytes = max(self.value_bytes, len(entry.value or b""))
-        elif entry.key.startswith(_LOCKS):
-            self.fence = max(self.fence, state.decode(entry.value).fence)
-        elif entry.key == RESTORE_KEY:
-            self.fence = max(self.fence, RestoreMarker.decode(entry.value).fence)
-        else:
-            self.deleted += entry.value is None
+    def count(self, entries: Sequence[SnapshotEntry]) -> None:
+        """Update the backup's totals and maximum values to include more entries, which are in key order."""
+        self.version = max([self.version, *[entry.version for entry in entries]])
+        self.fence = max([self.fence, *[max(entry.fences.values()) for entry in entries if entry.fences]])
+        internal = bisect_left(entries, FIRST_USER_KEY, key=entry_key)
+        for entry in entries[:internal]:
+            if entry.key.startswith(_LOCKS):
+                self.fence = max(self.fence, state.decode(entry.value).fence)
+            elif entry.key == RESTORE_KEY:
+                self.fence = max(self.fence, RestoreMarker.decode(entry.value).fence)
+            else:
+                self.deleted += entry.value is None
+        lengths = [len(entry.value) for entry in entries[internal:] if entry.value is not None]
+        self.keys += len(lengths)
+        self.deleted += len(entries) - internal - len(lengths)
+        self.value_bytes = max([self.value_bytes, *lengths])
 
 
 Frame = BackupHeader | list[SnapshotEntry] | BackupTrailer
@@ -104,6 +111,20 @@ _decode = msgpack.Decoder(Frame).decode
 def entry_size(entry: SnapshotEntry) -> int:
     """Return the approximate number of bytes that a key and its value take up in a backup, before compression."""
     return ENTRY_BYTES + len(entry.key) + len(entry.value or b"") + sum(map(len, entry.fences or ()))
+
+
+def _entry_sizes(entries: Sequence[SnapshotEntry]) -> list[int]:
+    """Return entry_size() of each entry, but avoid the function call for the many entries without fencing tokens."""
+    return [
+        entry_size(entry) if entry.fences else ENTRY_BYTES + len(entry.key) + len(entry.value or b"")
+        for entry in entries
+    ]
+
+
+def entries_under(prefix: str, entries: list[SnapshotEntry]) -> list[SnapshotEntry]:
+    """Return the entries whose keys start with `prefix`."""
+    encoded = prefix.encode()
+    return [entry for entry in entries if entry.key.startswith(encoded)] if prefix else entries
 
 
 def omitted_by_prefix(prefix: str) -> tuple[str, ...]:
@@ -167,14 +188,23 @@ class BackupWriter:
         self._partial.unlink(missing_ok=True)
 
     def add(self, entry: SnapshotEntry) -> None:
-        """Append a key and its value to the backup. The key must sort after all earlier keys, in byte order."""
-        self._entries.append(entry)
-        self.trailer.count(entry)
-        self._bytes += entry_size(entry)
-        if self._bytes > FRAME_BYTES:
-            self._write(self._entries)
+        """Append one entry to the backup. For many entries, add_block() is much faster."""
+        self.add_block([entry])
+
+    def add_block(self, entries: Sequence[SnapshotEntry]) -> None:
+        """Append entries to the backup. Each key must sort after all earlier keys, in byte order."""
+        self.trailer.count(entries)
+        # offsets[i] is the number of bytes before entries[i], counted from the start of the unfinished frame.
+        offsets = list(accumulate(_entry_sizes(entries), initial=self._bytes))
+        first = 0
+        written_bytes = 0
+        while (end := bisect_right(offsets, written_bytes + FRAME_BYTES)) < len(offsets):
+            self._write([*self._entries, *entries[first:end]])
             self._entries = []
-            self._bytes = 0
+            first = end
+            written_bytes = offsets[end]
+        self._entries += entries[first:]
+        self._bytes = offsets[-1] - written_bytes
 
     def finish(self, on_checked: OnProgress = lambda share: None) -> Backup:
         """Sync the file to disk, verify it by reading it back, rename it to its final path, and return the backup.
@@ -215,13 +245,17 @@ class Backup:
 
     def check(self, on_progress: OnProgress) -> None:
         """Read the whole file to verify its checksums and to load its trailer."""
-        for _ in self.entries(on_progress):
+        for _ in self.blocks(on_progress):
             pass
 
     def entries(self, on_progress: OnProgress = lambda share: None) -> Iterator[SnapshotEntry]:
-        """Yield the backup's key-value entries in key order.
+        """Iterate over the entries of blocks() one by one."""
+        return chain.from_iterable(self.blocks(on_progress))
 
-        Each block's checksum is verified before the block is used.
+    def blocks(self, on_progress: OnProgress = lambda share: None) -> Iterator[list[SnapshotEntry]]:
+        """Yield the backup's key-value entries in key order, as one non-empty list for each frame.
+
+        Each frame's checksum is verified before the frame is used.
         """
         last = b""
         for frame, end in self._frames():
@@ -233,11 +267,12 @@ class Backup:
                 return
             if isinstance(frame, BackupHeader) and frame != self.header:
                 raise BackupError(f"The backup {self.path} was replaced while it was being read. Try again")
-            for entry in frame if isinstance(frame, list) else ():
-                if entry.key <= last:
+            if isinstance(frame, list) and frame:
+                keys = [entry.key for entry in frame]
+                if not all(map(lt, [last, *keys], keys)):
                     raise self._corrupt("the keys are out of order in the backup file")
-                last = entry.key
-                yield entry
+                last = keys[-1]
+                yield frame
         raise self._corrupt("the file is truncated")
 
     def _frames(self) -> Iterator[tuple[Frame, int]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TypeVar
@@ -44,6 +45,7 @@ class SnapshotDownload:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
+        self._page_task: asyncio.Task[SnapshotPage] | None = None
         self.omitted: set[str] = set()
         self.is_saved = False
         """The caller sets this when the backup is on disk, so that the nodes update their last-backup metric."""
@@ -54,6 +56,9 @@ class SnapshotDownload:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        if self._page_task is not None:
+            self._page_task.cancel()
+            await asyncio.gather(self._page_task, return_exceptions=True)
         query = {"saved": "true"} if self.is_saved else {}
         with suppress(KvstoreError):
             await self._nodes.send(
@@ -61,18 +66,33 @@ class SnapshotDownload:
             )
 
     async def entries(self, on_progress: OnProgress) -> AsyncIterator[SnapshotEntry]:
-        """Yield the snapshot's entries in key order, and report the estimated progress after each page."""
+        """Yield the entries of blocks() one by one."""
+        async for block in self.blocks(on_progress):
+            for entry in block:
+                yield entry
+
+    async def blocks(self, on_progress: OnProgress) -> AsyncIterator[list[SnapshotEntry]]:
+        """Yield the snapshot's entries in key order, page by page, and report the estimated progress after each page.
+
+        The nodes prepare the next page while the caller works on the current one. Pages never overlap, so the outcome
+        of each transaction is read only once.
+        """
         resolver = SnapshotIntentResolver(self.snapshot.moment_ms)
         values_read = 0
-        after: bytes | None = b""
-        while after is not None:
-            page = await self._fetch_page(after)
-            for entry in resolver.resolve(page.entries):
-                yield entry
+        pending: asyncio.Task[SnapshotPage] | None = await self._request_page(b"")
+        while pending is not None:
+            page = await pending
+            pending = None if page.next is None else await self._request_page(page.next)
+            yield resolver.resolve(page.entries)
             self.omitted.update(page.lacks)
-            after = page.next
-            values_read = values_read + page.values
-            on_progress(1 if after is None else min(0.99, values_read / max(self.snapshot.values, 1)))
+            values_read += page.values
+            on_progress(1 if pending is None else min(0.99, values_read / max(self.snapshot.values, 1)))
+
+    async def _request_page(self, after: bytes) -> asyncio.Task[SnapshotPage]:
+        """Start to fetch the page after the key `after`, and return the task that waits for it."""
+        self._page_task = task = asyncio.create_task(self._fetch_page(after))  # noqa: TID251 - __aexit__ ends it
+        await asyncio.sleep(0)  # The task must send its request before the caller's work blocks the event loop.
+        return task
 
     async def _fetch_page(self, after: bytes) -> SnapshotPage:
         headers = {"Content-Type": "application/json", "Accept": f"{PACKED_SNAPSHOT_TYPE}, application/json"}
