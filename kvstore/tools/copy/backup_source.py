@@ -14,8 +14,16 @@ from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
-from kvstore.tools.backup.chain import chain_entries
-from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter, entry_size, omitted_by_prefix
+from kvstore.tools.backup.chain import chain_blocks, chain_entries
+from kvstore.tools.backup.file import (
+    FRAME_BYTES,
+    Backup,
+    BackupHeader,
+    BackupWriter,
+    entries_under,
+    entry_size,
+    omitted_by_prefix,
+)
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyState, Pages
 from kvstore.tools.copy.report import CopyReport
@@ -71,8 +79,8 @@ def merge(source: BackupSource, path: Path) -> Backup:
     with BackupWriter(
         path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id)
     ) as writer:
-        for entry in source.entries():
-            writer.add(entry)
+        for block in chain_blocks(source.chain):
+            writer.add_block(entries_under(source.prefix, block))
         writer.trailer.omitted = (*last.trailer.omitted, *omitted_by_prefix(source.prefix))
         return writer.finish()
 
@@ -87,16 +95,18 @@ async def save(source: StoreEndpoint, path: Path, report: CopyReport) -> Backup:
     version = ballot_of(now_ms, 0, 0)
     with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms)) as writer:
         async for page in source.pages():
+            block = []
             for item in page:
                 expires_at_ms = 0 if item.expires_s == inf else int((offset_s + item.expires_s) * 1000)
                 try:
-                    writer.add(
+                    block.append(
                         SnapshotEntry(
                             validation.key(item.key.encode()), version, item.value, item.content_type, expires_at_ms
                         )
                     )
                 except BadRequest as error:
                     report.record_refusal(item.key, error)
+            writer.add_block(block)
             report.written = writer.trailer.keys
             report.advance("copying", report.written)
         writer.trailer.omitted = omitted_by_prefix(source.prefix)

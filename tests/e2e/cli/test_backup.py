@@ -14,11 +14,14 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import kvstore
 from kvstore import Incr, Put
 from kvstore.api.paths import RESTORE
+from kvstore.api.snapshot_pages import PACKED_SNAPSHOT_TYPE
 from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.cluster.model.locks.state import RECENT_MAX
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.ballot import ballot_of, unix_ms_of, version_text
@@ -72,6 +75,28 @@ async def test_snapshot_has_all_acknowledged_writes_no_later_ones_and_no_partial
             first, *_, last = sorted(int(values[f"turn/{number}"]) for number in range(5))
             assert before <= first + 4 == last <= after + 1
         is_done = True
+
+
+async def test_snapshot_is_the_same_in_json_and_in_messagepack(
+    single_node: ClusterHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = {f"key/{number}": bytes([number]) * (1 << 20) for number in range(6)}
+    media_types = set()
+    async with kvstore.connect(single_node.endpoints, timeout=60) as client, Nodes(single_node.endpoints) as nodes:
+        send = nodes.send
+
+        async def send_with_accept(request: Request, timeout_s: float) -> NodeResponse:
+            response = await send(replace(request, headers={**request.headers, **accept}), timeout_s)
+            media_types.add(response.headers["Content-Type"])
+            return response
+
+        for key, value in expected.items():
+            await client.put(key, value)
+        async with SnapshotDownload(nodes) as download:
+            monkeypatch.setattr(nodes, "send", send_with_accept)
+            for accept, media_type in (({"Accept": "*/*"}, "application/json"), ({}, PACKED_SNAPSHOT_TYPE)):  # noqa: B007
+                media_types.clear()
+                assert (await values_of(download), media_types) == (expected, {media_type})
 
 
 async def test_snapshot_survives_writes_and_the_loss_of_one_node_but_not_of_a_majority(tmp_path: Path) -> None:
