@@ -9,8 +9,8 @@ BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
 .PHONY: run test lint docker-test production-test description reference http-reference python-reference bench \
-  bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks overload loadtest convergence \
-  campaign clean
+  bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale bench-queue \
+  bench-interference bench-dead overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -85,6 +85,31 @@ bench-cases: $(VENV)/.develops
 
 bench-locks: $(VENV)/.develops
 	@$(BIN)/python -m loadtests.bench locks
+
+# Compares loading, listing, counting, backing up and deleting many keys with etcd. In this and the following targets,
+# KEYS=1000000 changes the number of keys.
+KEYS ?=
+bench-bulk: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.many_keys bulk $(KEYS:%=--keys %)
+
+# Shows the time and the memory to load, restart, count, add a node, back up and restore 10,000,000 keys.
+# STEPS="count backup" selects steps.
+STEPS ?=
+bench-scale: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.many_keys scale $(KEYS:%=--keys %) $(STEPS)
+
+# Fills and drains queues without pause, and shows the rate and the disk usage of each minute.
+QUEUE_MINUTES ?= 20
+bench-queue: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.many_keys queue --minutes $(QUEUE_MINUTES)
+
+# Shows how much each bulk job raises the p99 latency of single requests.
+bench-interference: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.many_keys interference $(KEYS:%=--keys %)
+
+# Shows the time to list the first live key behind many deleted or expired keys.
+bench-dead: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.many_keys dead $(KEYS:%=--keys %)
 
 # Loads a fresh cluster at two and four times its capacity, for ten seconds each. Shows how many requests succeed in
 # time, how many are rejected, and how quickly they are rejected.

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,7 +24,7 @@ from kvstore.tools.local.cluster import (
     is_free,
     plain_environment,
 )
-from kvstore.tools.local.node_process import NodePlan, die_with_parent_hook
+from kvstore.tools.local.node_process import NodePlan, NodeProcess, die_with_parent_hook
 
 LOCUST_OFFSET = 70
 """The port of the Locust master, relative to the base port. It lies between the nodes' HTTP and peer ports."""
@@ -76,6 +76,24 @@ class LoadCluster(LocalCluster):
         self.base_port = layout.base_port
         self.run = runner.run
         self._directory = directory
+        self._larger_layout = replace(layout, nodes=layout.nodes + 1, joiners=layout.joiners + 1)
+        self._with_settings = with_settings
+
+    async def start_joiner(self) -> str:
+        """Start one more node, which asks to join the cluster, and return its name."""
+        plan = self._with_settings(self._larger_layout.plans(self._directory, plain_environment())[-1])
+        self.processes[plan.name] = NodeProcess(plan)
+        await self.start(plan.name)
+        return plan.name
+
+    def data_bytes(self) -> dict[str, int]:
+        """Return the size of each node's data directory, without its log, by node name."""
+        sizes = dict.fromkeys(self.names, 0)
+        for name, node in self.processes.items():
+            for path in node.plan.directory.rglob("*"):
+                with suppress(FileNotFoundError):  # The node may delete a file at any time.
+                    sizes[name] += path.stat().st_size if path.is_file() and path.suffix != ".log" else 0
+        return sizes
 
     def kill_nodes_in_rotation(self, seconds: float, log: Callable[[str], None]) -> Iterator[int]:
         """Kill and restart the nodes one at a time, waiting until each node is ready before killing the next.

@@ -64,7 +64,7 @@ class KvstoreCalls:
         await self._client.put(self._key(), VALUE)
 
     async def get(self, caller: int) -> None:
-        _require(await self._client.get(self._key()), "a key is missing in kvstore")
+        require(await self._client.get(self._key()), "a key is missing in kvstore")
 
     async def cas(self, caller: int) -> None:
         key = self._key()
@@ -98,7 +98,7 @@ class EtcdCalls:
         await self._client_of(caller).put(self._key(), VALUE)
 
     async def get(self, caller: int) -> None:
-        _require(await self._client_of(caller).get(self._key()), "a key is missing in etcd")
+        require(await self._client_of(caller).get(self._key()), "a key is missing in etcd")
 
     async def cas(self, caller: int) -> None:
         client = self._client_of(caller)
@@ -120,20 +120,22 @@ class EtcdCalls:
         is_free = client.transactions.create(key) == 0
         take = client.transactions.put(key, b"", self._leases[caller])
         is_taken, _ = await client.transaction([is_free], [take], [])
-        _require(is_taken, "a free lock was refused by etcd")
+        require(is_taken, "a free lock was refused by etcd")
         await client.delete(key)
 
 
-def _require(result: object, problem: str) -> None:
+def require(result: object, problem: str) -> None:
+    """Stop the benchmark with a message about the problem if the result is false."""
     if not result:
         raise click.ClickException(f"The measurement is invalid: {problem}.")
 
 
-def _urls(system: MeasuredSystem) -> list[str]:
+def urls_of(system: MeasuredSystem) -> list[str]:
+    """Return the HTTP URL of each member of the system."""
     return [f"http://{host}:{port}" for host, port in system.addresses]
 
 
-async def _rate(call: Call, callers: int, seconds: float) -> float:
+async def call_rate(call: Call, callers: int, seconds: float) -> float:
     """Return the calls per second of callers that each wait for one call before they make the next."""
     began_s = time.perf_counter()
 
@@ -153,7 +155,7 @@ async def _compare(
     """Return one table row for each call and number of callers."""
     keys = [f"bench/{number:010}" for number in random.Random(0).sample(range(10**10), key_count)]
     async with AsyncExitStack() as stack:
-        client = await stack.enter_async_context(kvstore.connect(_urls(running[0])))
+        client = await stack.enter_async_context(kvstore.connect(urls_of(running[0])))
         stores: list[KvstoreCalls | EtcdCalls] = [KvstoreCalls(client, keys)]
         for system in running[1:]:
             import aetcd  # noqa: PLC0415 - it is optional
@@ -168,8 +170,8 @@ async def _compare(
             click.echo(f"Measuring {CALLS[name]}, {callers} at once.", err=True)
             calls = [getattr(store, name) for store in stores]
             for call in calls:
-                await _rate(call, callers, min(seconds, WARM_UP_S))
-            rates = [[await _rate(call, callers, seconds) for call in calls] for _ in range(rounds)]
+                await call_rate(call, callers, min(seconds, WARM_UP_S))
+            rates = [[await call_rate(call, callers, seconds) for call in calls] for _ in range(rounds)]
             row = [
                 CALLS[name],
                 str(callers),
@@ -181,7 +183,8 @@ async def _compare(
         return rows
 
 
-def _etcd_unavailable_reason() -> str | None:
+def etcd_unavailable_reason() -> str | None:
+    """Return the reason why etcd cannot be measured, or None if it can."""
     if shutil.which("etcd") is None:
         return "etcd is not installed (there is no `etcd` on PATH)"
     if importlib.util.find_spec("aetcd") is None:
@@ -237,7 +240,7 @@ def calls_command(names: tuple[str, ...], rounds: int, seconds: float, keys: int
     """Compare call rates with etcd's, for 1 and 64 callers. All calls are measured unless some are named."""
     headings = ["call", "callers", "kvstore/s"]
     caption = "Calls per second of the Python client with its defaults."
-    if missing := _etcd_unavailable_reason():
+    if missing := etcd_unavailable_reason():
         caption += f" {missing}, so only kvstore was measured."
     else:
         headings += ["etcd/s", "ratio"]
@@ -256,7 +259,7 @@ def cpu_command(rounds: int, gets: int) -> None:
     There is only one caller, so the client cannot combine gets into batches.
     """
     with start_systems("none", 3) as (nodes,):
-        urls = _urls(nodes)
+        urls = urls_of(nodes)
         key = "bench"
         with kvstore.connect(urls) as client:
             client.put(key, VALUE)

@@ -1,0 +1,36 @@
+"""Very short runs of the benchmarks of work on many keys: each prints a complete table."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from loadtests.bench import systems
+from loadtests.bench.many_keys import bulk, dead, interference, queue, scale
+from loadtests.fresh_cluster import fresh_cluster
+
+pytestmark = pytest.mark.cluster
+
+
+def rows_of(command: click.Command, arguments: str) -> list[list[str]]:
+    """Run a benchmark, and return the rows of its table without the headings."""
+    result = CliRunner().invoke(command, arguments, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    _, _, *rows = (line.split("|")[1:-1] for line in result.output.splitlines() if line.startswith("|"))
+    return [[cell.strip() for cell in row] for row in rows]
+
+
+def test_each_benchmark_prints_its_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bulk, "etcd_unavailable_reason", lambda: "etcd is left out")
+    with fresh_cluster() as cluster:  # The benchmarks share one cluster, because starting it takes most of the time.
+        for module in (systems, queue, scale, dead):
+            monkeypatch.setattr(module, "fresh_cluster", lambda *_, **__: nullcontext(cluster))
+        assert len(rows_of(bulk.command, "--keys 200 --seconds 0.01")) == 8
+        assert len(rows_of(interference.command, "--keys 200 --seconds 0.2")) == 6
+        assert [row[0] for row in rows_of(queue.command, "--minutes 0.005 --queues 1")] == ["1"]
+        assert [row[0] for row in rows_of(scale.command, "--keys 200 count")] == ["load", "count"]
+        (row,) = rows_of(dead.command, "--keys 200 --kind deleted --members one-killed --level strong")
+        assert "failed" not in row
