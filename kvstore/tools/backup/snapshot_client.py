@@ -32,7 +32,7 @@ This is long enough for a node to restart, so that progress is not lost.
 """
 DELETE_TIMEOUT_S = 2.0
 """How long to retry the request that deletes a snapshot. A failure of that request is ignored."""
-CONCURRENT_PARTS = 6
+CONCURRENT_PARTS = 4
 """The number of restore requests in flight. The replicas then have work while they wait for a disk commit."""
 T = TypeVar("T")
 
