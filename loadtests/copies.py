@@ -46,6 +46,7 @@ class WritingApplication:
         self.acknowledged: dict[str, bytes | None] = {}
         self.writes = 0
         self.errors = 0
+        self.latencies_s: list[float] = []
         self.is_stopping = False
 
     async def run(self, address: str) -> None:
@@ -55,7 +56,7 @@ class WritingApplication:
 
     async def _write(self, client: AsyncClient, number: int) -> None:
         while not self.is_stopping:
-            due_s = time.monotonic() + WRITERS / self._rate
+            began_s = time.monotonic()
             key = f"kept/{random.randrange(number, self._keys * 11 // 10 + WRITERS, WRITERS):08}"
             value = random.randbytes(255) if random.randrange(5) else None
             try:
@@ -66,7 +67,14 @@ class WritingApplication:
             else:
                 self.writes += 1
                 self.acknowledged[key] = value
-            await asyncio.sleep(due_s - time.monotonic())
+            self.latencies_s.append(time.monotonic() - began_s)
+            await asyncio.sleep(began_s + WRITERS / self._rate - time.monotonic())
+
+    def describe(self, duration_s: float) -> str:
+        """Describe the rate and the latency of the writes so far, which were made within `duration_s` seconds."""
+        latencies_ms = sorted(1000 * latency_s for latency_s in self.latencies_s) or [0.0]
+        median_ms, p99_ms = (latencies_ms[len(latencies_ms) * percent // 100] for percent in (50, 99))
+        return f"{self.writes / duration_s:.0f} writes a second, median {median_ms:.1f} ms, p99 {p99_ms:.1f} ms"
 
 
 async def migrate(old: str, new: str, application: WritingApplication) -> int:
@@ -79,7 +87,8 @@ async def migrate(old: str, new: str, application: WritingApplication) -> int:
     async for line in copy.stderr:
         log(line.decode().rstrip())
         if line.startswith(b"caught up"):
-            log(f"copied and checked in {time.monotonic() - began_s:.1f} s")
+            duration_s = time.monotonic() - began_s
+            log(f"copied and checked in {duration_s:.1f} s; the application made {application.describe(duration_s)}")
             break
     await asyncio.sleep(FOLLOW_S)
     application.is_stopping = True

@@ -209,6 +209,14 @@ def evaluate(operations: Sequence[ValidatedOp], view: ReadView) -> tuple[list[An
 
     If a comparison or an operation fails, the only result is its error, and there are no records to write.
     """
+    if len(operations) == 1 and isinstance(action := operations[0].edit.action, edits.SetAction):
+        key, edit, location = operations[0]
+        base = view.record(key) or _ABSENT
+        if base.value is None and action.value is not None:  # Creating a key cannot exceed a transaction's limits.
+            result, record = evaluate_operation(key, edit, base, view, "written")
+            if isinstance(result, KvstoreError):
+                return [_with_location(result, location)], {}
+            return [result], {} if record is None else {key: record}
     stored = cache(lambda key: view.record(key) or _ABSENT)
     checked = size_limits.check_transaction(
         (operation[:2] for operation in operations), lambda key: len(stored(key).value or b"")

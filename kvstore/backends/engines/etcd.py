@@ -27,6 +27,7 @@ from kvstore.backends.engines.etcd_gateway import (
     WatchDecoder,
     decode_cell,
     decode_response,
+    encode_comparison,
     encode_write,
     response_revision,
 )
@@ -189,7 +190,7 @@ class Etcd:
 
     async def commit(self, expected: Mapping[bytes, int], writes: Sequence[Write]) -> int | None:
         """Apply the writes in one etcd transaction that compares the `mod_revision` of each expected key."""
-        compare = [{"key": key, "target": "MOD", "mod_revision": revision} for key, revision in expected.items()]
+        compare = [encode_comparison(key, revision) for key, revision in expected.items()]
         before = self._revision
         try:
             response = await self._call("kv/txn", {"compare": compare, "success": [*map(encode_write, writes)]})

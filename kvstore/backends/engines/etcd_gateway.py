@@ -102,7 +102,16 @@ def encode_write(write: Write) -> object:
     """Convert a Write to the JSON of one operation in an etcd transaction."""
     if write.value is None:
         return {"request_delete_range": {"key": write.key}}
+    if not write.lease:  # The gateway spends time on every field that it parses.
+        return {"request_put": {"key": write.key, "value": write.value}}
     return {"request_put": {"key": write.key, "value": write.value, "lease": str(write.lease)}}
+
+
+def encode_comparison(key: bytes, revision: int) -> object:
+    """Return the JSON of a comparison that requires a key to have a revision, or to be absent if the revision is 0."""
+    if not revision:  # By default, etcd tests whether the key's version is 0, and that form is the fastest to parse.
+        return {"key": key}
+    return {"key": key, "target": "MOD", "mod_revision": revision}
 
 
 class WatchDecoder:

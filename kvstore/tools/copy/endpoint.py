@@ -66,8 +66,11 @@ class StoreEndpoint:
 
     async def sample_keys(self) -> set[tuple[str, str]]:
         """Return the first keys and their versions. There are no retries, so that a wrong address fails quickly."""
-        page = await self.store.page(self.prefix, None, SAMPLE_KEYS, CallOptions("strong"), with_values=False)
-        return {(entry.key, entry.version) for entry in page.entries}
+        after = None
+        while True:  # A page can be empty if it begins with many deleted keys.
+            page = await self.store.page(self.prefix, after, SAMPLE_KEYS, CallOptions("strong"), with_values=False)
+            if page.entries or (after := page.next) is None:
+                return {(entry.key, entry.version) for entry in page.entries}
 
     async def is_same_as(self, target: StoreEndpoint) -> bool:
         """Return True if this endpoint and `target` are the same store, even under different addresses.

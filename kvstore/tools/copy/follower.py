@@ -22,6 +22,11 @@ KEYS_MIN = 2
 KEYS_MAX = 500
 """The maximum number of keys that are read in one batch. Large values make the batch smaller."""
 POLL_INTERVAL_S = 0.05
+SYNC_INTERVAL_S = 0.5
+"""How long a comparison of all keys runs before it copies the keys that have changed in the meantime.
+
+Copying even one changed key takes three requests, during which the comparison waits.
+"""
 CAUGHT_UP_S = 2.0
 """`copy --follow` reports that the target has caught up once copying all newly changed keys takes less than this."""
 GRACE_S = 1.0
@@ -88,13 +93,20 @@ class Follower:
             self.has_caught_up = False
             self._report.print_line("some changes in the source may have been missed; comparing every key")
             self._report.refused.clear()
+        differing: set[str] = set()
+        next_sync_s = 0.0
         async for pairs in self._copier.differing("checking"):
-            await self._sync_keys(self._changes.take() | {pair.key for pair in pairs})
+            differing.update(pair.key for pair in pairs)
+            if len(differing) >= KEYS_MAX or monotonic() > next_sync_s:
+                await self._sync_keys(self._changes.take() | differing)
+                differing.clear()
+                next_sync_s = monotonic() + SYNC_INTERVAL_S
             if not is_needed and monotonic() > self._finish_requested_s + GRACE_S:
                 self._report.print_line(
                     f"stopped the check after {self._report.checked:,} keys, to keep the write pause short"
                 )
-                return
+                break
+        await self._sync_keys(differing)
 
     async def _sync_keys(self, keys: set[str]) -> None:
         def parts() -> Iterator[list[str]]:

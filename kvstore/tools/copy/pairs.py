@@ -100,17 +100,21 @@ def _chunk(wanted: deque[KeyState], found: deque[KeyState]) -> list[KeyPair]:
     The chunk of keys ends when either page runs out. A page that is empty from the start means that its listing has
     ended.
     """
-    active = [items for items in (wanted, found) if items]
+    has_source = bool(wanted)
+    has_target = bool(found)
     size = 0
     chunk: list[KeyPair] = []
-    while all(active) and len(chunk) < OPERATIONS_MAX:
-        size += active[0][0].size
+    for _ in range(OPERATIONS_MAX):
+        if (has_source and not wanted) or (has_target and not found):
+            break
+        item = wanted[0] if has_source else found[0]
+        size += len(item.key) + len(item.value)
         if chunk and size > CHUNK_BYTES:
             break
-        key = min(active[0][0].key, active[-1][0].key)
-        chunk.append(KeyPair(key, _pop_if_key(wanted, key), _pop_if_key(found, key)))
+        if not has_target or (has_source and item.key < found[0].key):
+            chunk.append(KeyPair(item.key, wanted.popleft(), None))
+        elif has_source and item.key == found[0].key:
+            chunk.append(KeyPair(item.key, wanted.popleft(), found.popleft()))
+        else:
+            chunk.append(KeyPair(found[0].key, None, found.popleft()))
     return chunk
-
-
-def _pop_if_key(items: deque[KeyState], key: str) -> KeyState | None:
-    return items.popleft() if items and items[0].key == key else None
