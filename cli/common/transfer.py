@@ -4,8 +4,8 @@ Both commands resume after an interruption by skipping every key whose value, co
 match. They keep no list of finished keys, because such a list would be wrong as soon as someone else changed the store
 or the directory.
 
-An import lists the stored keys, and reads and compares only the values that have the same size as their file. An export
-reads every value again, and compares it byte for byte with the existing file.
+An import reads the stored values of its files in batches, unless the prefix has no keys yet. An export lists every
+value again. Both compare each value byte for byte with its file.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavaila
 
 if TYPE_CHECKING:
     from kvstore.client.async_client import AsyncClient
-    from kvstore.values import Consistency
+    from kvstore.values import Consistency, Entry, Value
 
 DEFAULT_CONCURRENCY = 16
 """The default number of parallel requests. It keeps three nodes busy, but leaves them capacity for other clients."""
@@ -62,8 +62,8 @@ class TransferReport:
 
     counts: dict[str, int]
     """The number of keys with each outcome of an import or export. "unchanged" means that the destination already had
-    the same value, content type and expiry time. "gone" means that the key was deleted or expired after it was listed
-    and before it was read.
+    the same value, content type and expiry time. "gone" is the number of keys by which the store shrank between an
+    export's listing of the keys and its listing of the values.
     """
     warning_field: Literal["expired", "others"]
     """The output field under which `warning_keys` are reported."""
@@ -184,10 +184,7 @@ def show_transfer_report(command_name: str, report: TransferReport, options: Cli
     return ExitCode.UNEXPECTED if report.failed else ExitCode.DONE
 
 
-async def fetch_value(client: AsyncClient, key: str) -> StoredValue | None:
-    """Read a key's value, content type and expiry time from the store. Return None if the key does not exist."""
-    found = await client.get(key)
-    if found is None:
-        return None
+def stored_value(found: Entry | Value) -> StoredValue:
+    """Convert a value that has just been read or listed, and turn its remaining TTL into an expiry time."""
     expires_at = None if found.expires_in is None else datetime.now(UTC) + timedelta(seconds=found.expires_in)
-    return StoredValue(found.value, found.content_type, expires_at)
+    return StoredValue(found.value or b"", found.content_type, expires_at)

@@ -12,14 +12,15 @@ import click
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, not_on_windows
+from kvstore.cli.common.export_format import StoredValue
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.transfer import (
     SkippedFile,
     TransferReport,
-    fetch_value,
     run_transfer,
     show_transfer_report,
+    stored_value,
     transfer_options,
 )
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -27,6 +28,12 @@ from kvstore.cluster.runtime.workers import for_each_concurrently
 if TYPE_CHECKING:
     from kvstore.cli.commands.export.target_directory import TargetDirectory
     from kvstore.client.async_client import AsyncClient
+
+BLOCK_KEYS = 32
+"""The number of files that a thread writes at a time. Handing over each file separately costs as much as writing it."""
+
+_Item = tuple[str, StoredValue]
+"""A key without the prefix of the export, and its value."""
 
 
 @click.command("export")
@@ -61,26 +68,41 @@ async def export_keys(
     """
     report = TransferReport({"written": 0, "unchanged": 0, "gone": 0}, "others")
 
-    async def export_key(key: str) -> None:
-        found = await fetch_value(client, prefix + key)
-        if found is None:
-            report.counts["gone"] += 1
-        else:
+    def store_block(block: list[_Item]) -> list[bool | OSError]:
+        results: list[bool | OSError] = []
+        for key, stored in block:
             try:
-                is_written = await asyncio.to_thread(target.store, key, found)
-                report.counts["written" if is_written else "unchanged"] += 1
+                results.append(target.store(key, stored))
             except OSError as error:
-                if target.affects_all_keys(error):
-                    raise CommandFailed(
-                        f"Cannot write to {target.path}: {error.strerror}. {progress.done} of {progress.total} keys "
-                        "were exported. Fix the problem, and run the same command again to resume."
-                    ) from error
-                report.failed.append(SkippedFile(prefix + key, f"cannot be written: {error.strerror}"))
-        progress.advance()
+                results.append(error)
+        return results
 
-    keys = [entry.key[len(prefix) :] async for entry in client.list(prefix)]
-    target.reserve_directories(keys)
-    progress.start(len(keys))
-    await for_each_concurrently(keys, export_key, concurrency)
+    async def export_block(block: list[_Item]) -> None:
+        for (key, _), result in zip(block, await asyncio.to_thread(store_block, block), strict=True):
+            if not isinstance(result, OSError):
+                report.counts["written" if result else "unchanged"] += 1
+            elif target.affects_all_keys(result):
+                raise CommandFailed(
+                    f"Cannot write to {target.path}: {result.strerror}. {progress.done} of {progress.total} keys "
+                    "were exported. Fix the problem, and run the same command again to resume."
+                ) from result
+            else:
+                report.failed.append(SkippedFile(prefix + key, f"cannot be written: {result.strerror}"))
+            progress.advance()
+
+    # Whether a key can have its own path depends on later keys, so a first listing finds all the directories.
+    total = 0
+    pager = client.pages(prefix)
+    while not pager.is_over:
+        entries = await pager.next_page()
+        target.reserve_directories(entry.key[len(prefix) :] for entry in entries)
+        total += len(entries)
+    progress.start(total)
+    pager = client.pages(prefix, values=True)
+    while not pager.is_over:
+        items = [(entry.key[len(prefix) :], stored_value(entry)) for entry in await pager.next_page()]
+        blocks = (items[start : start + BLOCK_KEYS] for start in range(0, len(items), BLOCK_KEYS))
+        await for_each_concurrently(blocks, export_block, concurrency)
+    report.counts["gone"] = max(0, total - progress.done)
     report.warning_keys = target.unrelated_keys()
     return report

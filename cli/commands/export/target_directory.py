@@ -72,7 +72,10 @@ class TargetDirectory:
         self._root_fd = -1
         self._lock = RLock()
         self._files: set[str] = set()
-        """The relative paths of everything in the export directory except its subdirectories."""
+        """The relative paths of the files that existed before the export, and of the new files in the manifest.
+
+        An export stores each key once, so it does not have to remember its other new files.
+        """
         self._directories: set[str] = set()
         self._unrelated_files: set[str] = set()
         """The regular files that existed before the export and that no exported key has been matched to so far."""
@@ -123,17 +126,17 @@ class TargetDirectory:
             self._manifest_fd = -1
 
     def reserve_directories(self, keys: Iterable[str]) -> None:
-        """Reserve the paths that the exported keys need as directories.
+        """Reserve the paths that the exported keys need as directories, in addition to those reserved earlier.
 
         If both `a` and `a/b` are keys, `a` must be a directory, so the value of the key `a` is written under a
         generated file name.
         """
-        self._reserved_directories = _parent_directories(key for key in keys if _is_safe_path(key))
+        self._reserved_directories |= _parent_directories(key for key in keys if _is_safe_path(key))
 
     def store(self, key: str, stored: StoredValue) -> bool:
         """Export one key: write its file and its line in the manifest. Return False if both were already up to date.
 
-        Several threads may call this method at the same time for different keys. Raises OSError if the write fails.
+        Call this method once per key. Several threads may call it at the same time. Raises OSError if the write fails.
         """
         fallback = fallback_path(key)
         if fallback not in self._files and self._can_use_key_as_path(key):
@@ -175,7 +178,8 @@ class TargetDirectory:
             else:
                 self._write_file(directory_fd, name, stored.value, record, is_new)
                 is_written = True
-        self._files.add(path)
+        if path in self._records:
+            self._files.add(path)
         self._unrelated_files.discard(path)
         return is_written
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime
 from functools import partial
+from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
 from kvstore.api.limits import TTL_S_MIN
-from kvstore.cli.commands.import_.source_directory import SourceFile, find_source_files, read_source_file
+from kvstore.cli.commands.import_.source_directory import SourceDirectory, SourceFile, read_source_file
 from kvstore.cli.common.errors import ExitCode, describe_error, exit_code_of
 from kvstore.cli.common.export_format import StoredValue
 from kvstore.cli.common.global_options import CliOptions
@@ -19,16 +20,20 @@ from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.transfer import (
     SkippedFile,
     TransferReport,
-    fetch_value,
     run_transfer,
     show_transfer_report,
+    stored_value,
     transfer_options,
 )
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.errors import BadRequest, NotAllowed
+from kvstore.errors import BadRequest, KvstoreError, NotAllowed
+from kvstore.values import Get, Value
 
 if TYPE_CHECKING:
     from kvstore.client.async_client import AsyncClient
+
+BLOCK_FILES = 256
+"""The number of files that an import handles at a time. It is several times the highest `--concurrency`."""
 
 
 @click.command("import")
@@ -57,24 +62,16 @@ async def import_files(
     A problem with a single file goes into the report. A problem that affects all files raises KvstoreError or
     CommandFailed.
     """
-    found = await asyncio.to_thread(lambda: list(find_source_files(directory, prefix)))
+    source = await asyncio.to_thread(SourceDirectory, directory, prefix)
     report = TransferReport({"stored": 0, "unchanged": 0}, "expired")
-    report.failed += [skipped for skipped in found if isinstance(skipped, SkippedFile)]
-    files = [file for file in found if isinstance(file, SourceFile)]
-    keys = {file.key for file in files}
-    try:
-        sizes = {entry.key: entry.size async for entry in client.list(prefix) if entry.key in keys}
-    except NotAllowed as error:
-        if "needs" not in error.fields:
-            raise
-        sizes = {}  # A token without read permission may still have write permission.
+    has_keys = await _has_readable_keys(client, prefix)
 
-    async def import_file(file: SourceFile) -> None:
+    async def import_file(file: SourceFile, found: StoredValue | KvstoreError | None) -> None:
         contents = await asyncio.to_thread(read_source_file, directory, file)
         try:
             if isinstance(contents, SkippedFile):
                 report.failed.append(contents)
-            elif sizes.get(file.key) == len(contents.value) and contents.matches(await fetch_value(client, file.key)):
+            elif contents.matches(await _read_again(client, file.key) if isinstance(found, KvstoreError) else found):
                 report.counts["unchanged"] += 1
             elif await _put_unless_expired(client, file.key, contents):
                 report.counts["stored"] += 1
@@ -86,9 +83,38 @@ async def import_files(
             report.failed.append(SkippedFile(file.path, describe_error(error)))  # The other files may still be valid.
         progress.advance()
 
-    progress.start(len(files))
-    await for_each_concurrently(files, import_file, concurrency)
+    progress.start(source.file_count)
+    remaining = source.files()
+    while block := await asyncio.to_thread(lambda: [*islice(remaining, BLOCK_FILES)]):
+        report.failed += [skipped for skipped in block if isinstance(skipped, SkippedFile)]
+        files = [file for file in block if isinstance(file, SourceFile)]
+        results = await client.batch([Get(file.key) for file in files]) if has_keys else [None] * len(files)
+        stored = [stored_value(result) if isinstance(result, Value) else result for result in results]
+        pairs = zip(files, cast("list[StoredValue | KvstoreError | None]", stored), strict=True)
+        await for_each_concurrently(pairs, lambda pair: import_file(*pair), concurrency)
     return report
+
+
+async def _has_readable_keys(client: AsyncClient, prefix: str) -> bool:
+    """Return True if the store has a key with this prefix that the client may read."""
+    try:
+        return bool([entry async for entry in client.list(prefix, limit=1)])
+    except NotAllowed as error:
+        if "needs" not in error.fields:
+            raise
+        return False  # A token without read permission may still have write permission.
+
+
+async def _read_again(client: AsyncClient, key: str) -> StoredValue | None:
+    """Read a key whose read failed in a batch, for example because the values did not fit into the response.
+
+    Return None if the key does not exist, or if the store rejects the read. The write then reports any problem.
+    """
+    try:
+        found = await client.get(key)
+    except (BadRequest, NotAllowed):
+        return None
+    return None if found is None else stored_value(found)
 
 
 async def _put_unless_expired(client: AsyncClient, key: str, stored: StoredValue) -> bool:

@@ -44,26 +44,32 @@ class SourceFile:
     expires_at: datetime | None
 
 
-def find_source_files(directory: Path, prefix: str) -> Iterator[SourceFile | SkippedFile]:
-    """Yield a SourceFile for each file under a directory, and a SkippedFile for each entry that cannot be imported.
+class SourceDirectory:
+    """The directory that an import reads. Each pass walks it again, so no list of all its files is kept."""
 
-    Raises CommandFailed if an export manifest is unreadable or invalid.
-    """
-    entries = list(walk_directory(directory))
-    records = _records_from_enclosing_export(directory)
-    for entry in entries:
-        if entry.path.endswith(MANIFEST_PATH) and _is_bookkeeping_file(entry.path):
-            export_root = entry.path.removesuffix(MANIFEST_PATH)
-            records |= _prefix_records(export_root, (read_manifest(directory / export_root) or {}).values())
-    existing = {entry.path for entry in entries}
-    fallback_paths = {
-        record.key: file for file, record in records.items() if record.key is not None and file in existing
-    }
-    for entry in entries:
-        if entry.skip_reason is not None:
-            yield SkippedFile(_printable_path(entry.path), entry.skip_reason)
-        elif not entry.is_directory and not _is_bookkeeping_file(entry.path):
-            yield _assign_key(entry.path, prefix, records.get(entry.path, ManifestRecord(entry.path)), fallback_paths)
+    def __init__(self, path: Path, prefix: str) -> None:
+        """Read the export manifests and count the files. Raises CommandFailed if a manifest is unusable."""
+        self._path = path
+        self._prefix = prefix
+        self._records = _records_from_enclosing_export(path)
+        for entry in walk_directory(path):
+            if entry.path.endswith(MANIFEST_PATH) and _is_bookkeeping_file(entry.path):
+                export_root = entry.path.removesuffix(MANIFEST_PATH)
+                self._records |= _prefix_records(export_root, (read_manifest(path / export_root) or {}).values())
+        keys = {file: record.key for file, record in self._records.items() if record.key is not None}
+        existing = {entry.path for entry in walk_directory(path) if entry.path in keys} if keys else set()
+        self._fallback_paths = {key: file for file, key in keys.items() if file in existing}
+        self.file_count = sum(isinstance(file, SourceFile) for file in self.files())
+        """The number of files that can be imported."""
+
+    def files(self) -> Iterator[SourceFile | SkippedFile]:
+        """Yield a SourceFile for each file, and a SkippedFile for each entry that cannot be imported."""
+        for entry in walk_directory(self._path):
+            if entry.skip_reason is not None:
+                yield SkippedFile(_printable_path(entry.path), entry.skip_reason)
+            elif not entry.is_directory and not _is_bookkeeping_file(entry.path):
+                record = self._records.get(entry.path, ManifestRecord(entry.path))
+                yield _assign_key(entry.path, self._prefix, record, self._fallback_paths)
 
 
 def read_source_file(directory: Path, file: SourceFile) -> StoredValue | SkippedFile:

@@ -9,12 +9,14 @@ import shutil
 import signal
 import socket
 import subprocess
+import time
 import urllib.request
 from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
 
+from kvstore import Put, connect
 from kvstore.cli.commands.export.target_directory import TargetDirectory
 from kvstore.cli.common.export_format import MANIFEST_PATH
 from tests.e2e.cli.directories import contents
@@ -240,8 +242,14 @@ def test_interrupted_import_and_export_resume(
 
     target = tmp_path / "target"
     exporting = cli.started("export", str(target), "--prefix", prefix, "--concurrency", "1")
-    wait_until(lambda: len(contents(target)) > 50 if target.exists() else False, "the first files to arrive")
+    while not target.exists() or len(contents(target)) <= 50:
+        # The export is quick, so it runs in short steps and is paused while the test looks at its files.
+        assert exporting.poll() is None
+        exporting.send_signal(signal.SIGCONT)
+        time.sleep(0.005)
+        exporting.send_signal(signal.SIGSTOP)
     exporting.send_signal(signum)
+    exporting.send_signal(signal.SIGCONT)
     exporting.communicate(timeout=60)
     partial = contents(target)
     if signum == signal.SIGKILL:  # partial files stay in .kvstore-export/ until the next run
@@ -282,3 +290,28 @@ def test_two_exports_cannot_write_to_the_same_directory(cli: Cli, tmp_path: Path
         result = cli("export", str(tmp_path), "--prefix", prefix)
     assert result.code == 1
     assert "another export" in result.err
+
+
+def test_key_gives_way_to_a_directory_that_is_listed_on_a_later_page(cli: Cli, tmp_path: Path) -> None:
+    store = f"file:{tmp_path / 'store.db'}"
+    with connect(store) as client:
+        client.batch([Put(f"a-{number}", "between") for number in range(1_000)])
+        client.batch([Put("a", "first"), Put("a/b", "last")])
+    target = tmp_path / "target"
+    assert cli("export", str(target), "--endpoints", store).json()["written"] == 1_002
+    assert (target / "a" / "b").read_text() == "last"
+    (target / "a" / "b").write_text("LAST")
+    assert cli("import", str(target), "--endpoints", store).json() == {"stored": 1, "unchanged": 1_001, "failed": []}
+
+
+def test_import_compares_more_values_than_fit_into_one_response_and_skips_an_invalid_key(
+    cli: Cli, tmp_path: Path, prefix: str
+) -> None:
+    for number in range(18):
+        (tmp_path / str(number)).write_bytes(b"x" * 1_000_000)
+    too_long = tmp_path.joinpath(*["d" * 200] * 6)
+    too_long.parent.mkdir(parents=True)
+    too_long.touch()
+    assert cli("import", str(tmp_path), "--prefix", prefix).json()["stored"] == 18
+    report = cli("import", str(tmp_path), "--prefix", prefix).json()
+    assert (report["stored"], report["unchanged"], len(report["failed"])) == (0, 18, 1)

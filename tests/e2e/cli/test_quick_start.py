@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.commands.import_.source_directory import SourceFile, find_source_files
+from kvstore.cli.commands.import_.source_directory import SourceDirectory, SourceFile
 from tests.e2e.cli.directories import contents
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import is_running, wait_until
@@ -44,7 +44,7 @@ def test_import_and_export_of_the_standard_library_survive_a_node_crash(
 ) -> None:
     before = contents(standard_library)
     assert len(before) > 500
-    halfway = [file.path for file in find_source_files(standard_library, "") if isinstance(file, SourceFile)][
+    halfway = [file.path for file in SourceDirectory(standard_library, "").files() if isinstance(file, SourceFile)][
         len(before) // 2
     ]
     dev.start("--restart-after", "1s")

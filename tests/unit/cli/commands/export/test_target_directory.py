@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from kvstore.cli.commands.export.target_directory import TargetDirectory
-from kvstore.cli.commands.import_.source_directory import SourceFile, find_source_files, read_source_file
+from kvstore.cli.commands.import_.source_directory import SourceDirectory, SourceFile, read_source_file
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.export_format import (
     MANIFEST_PATH,
@@ -97,7 +97,7 @@ def export(directory: Path, values: dict[str, StoredValue]) -> int:
 def read_export(directory: Path) -> dict[str, StoredValue]:
     """Return the keys and values that an import reads from the directory."""
     imported = {}
-    for file in find_source_files(directory, ""):
+    for file in SourceDirectory(directory, "").files():
         assert isinstance(file, SourceFile), file
         stored = read_source_file(directory, file)
         assert isinstance(stored, StoredValue), stored
@@ -216,7 +216,7 @@ def test_invalid_manifest_fails_the_import_with_its_line_number(
 def test_renamed_file_without_a_manifest_entry_is_skipped(tmp_path: Path) -> None:
     export(tmp_path, {"..": binary_value(b"1")})
     (tmp_path / MANIFEST_PATH).unlink()
-    assert [type(file) for file in find_source_files(tmp_path, "")] == [SkippedFile]
+    assert [type(file) for file in SourceDirectory(tmp_path, "").files()] == [SkippedFile]
 
 
 @pytest.mark.parametrize("failing_call", ["write", "replace"])
@@ -259,7 +259,7 @@ def test_symbolic_links_and_special_files_are_neither_followed_nor_replaced(dire
     os.mkfifo(directory / "pipe")
     values = {path: binary_value(b"overwritten") for path in ("way", "way/file", "way/new", "file", "pipe")}
     export(directory, values)
-    imported = {file.key for file in find_source_files(directory, "") if isinstance(file, SourceFile)}
+    imported = {file.key for file in SourceDirectory(directory, "").files() if isinstance(file, SourceFile)}
     assert imported == values.keys()
     assert file_names(tmp_path / "outside") == {"file"}
     assert (tmp_path / "outside/file").read_bytes() == b"precious"
