@@ -252,8 +252,11 @@ def _is_plain_put(put: Put) -> bool:
         type(put.key) is str
         and put.key.isascii()
         and put.if_match is UNSET
-        and put.create is put.keep_ttl is False
-        and put.fence is put.ttl is put.content_type is None
+        and put.create is False
+        and put.keep_ttl is False
+        and put.fence is None
+        and put.ttl is None
+        and put.content_type is None
     )
 
 
