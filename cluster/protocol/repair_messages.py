@@ -121,7 +121,7 @@ class BarrierReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3
     reason: str = ""
     """A message that says what prevents the tombstones from being purged, if `is_clear` is False."""
     purgeable: int = 0
-    """The number of rows that the replica could purge, counted at the start of this round of tombstone GC."""
+    """Positive if the replica had rows to purge at the start of this round of tombstone GC. It may not count all."""
 
 
 class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):

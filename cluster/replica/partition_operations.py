@@ -5,13 +5,14 @@ it.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import CorruptState, StorageEngine
+from kvstore.storage.engine import PURGEABLE_KEYS_MAX, CorruptState, StorageEngine
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 
@@ -79,7 +80,7 @@ class PartitionOperations:
                 del states.corrupt[key]
             for metadata in self._watermarks.clear(partition):
                 commits.set_metadata(*metadata)
-                for key in [key for key, entry in states.cache.entries() if first <= entry.position < end]:
+                for key, _ in states.cache.entries_in(first, end):
                     states.cache.remove(key)
         await commits.wait(commits.ticket)
         return len(rows)
@@ -97,19 +98,29 @@ class PartitionOperations:
             # After this wait, earlier changes are visible on disk. Later changes are recorded in `touched`.
             await self._commits.wait(self._commits.ticket)
             first, end = self._trees.partition_bounds(partition)
-            keys = await self._engine.purgeable(first, end, watermark, expired_before_ms)
+            find_keys = partial(self._engine.purgeable, first, end, watermark, expired_before_ms, PURGEABLE_KEYS_MAX)
+            keys = await find_keys()
             ticket = self.raise_watermark(partition, watermark)
-            purged = 0
             await self._commits.wait(ticket)
-            for start in range(0, len(keys), PURGE_KEYS):
-                loaded = await self._engine.load(keys[start : start + PURGE_KEYS])
-                dropped = [key for key, found in loaded.items() if self._is_droppable(key, found, watermark, touched)]
-                states = {key: self._drop(key, loaded[key]) for key in dropped}
-                ticket = self._commits.ticket
-                await self._commits.wait(ticket)
-                self._evict_absent(states)
-                purged += len(dropped)
-            return purged, ticket
+            purged = 0
+            while True:
+                keys.sort()  # Neighbouring keys share pages of the table and of its key index.
+                purged_before = purged
+                for start in range(0, len(keys), PURGE_KEYS):
+                    loaded = await self._engine.load(keys[start : start + PURGE_KEYS])
+                    states = {
+                        key: self._drop(key, found)
+                        for key, found in loaded.items()
+                        if self._is_droppable(key, found, watermark, touched)
+                    }
+                    ticket = self._commits.ticket
+                    await self._commits.wait(ticket)
+                    self._evict_absent(states)
+                    purged += len(states)
+                # Rows that were skipped are listed again, so the purge ends when they make up half of a list.
+                if purged - purged_before <= PURGEABLE_KEYS_MAX // 2:
+                    return purged, ticket
+                keys = await find_keys()
         finally:
             del self._states.purging[partition]
 
@@ -121,6 +132,8 @@ class PartitionOperations:
         """
         if isinstance(found, CorruptState) or key in touched or key in self._loader or key in self._states.corrupt:
             return False
+        if found.promised == NONE and found.record is None:
+            return False  # A lookup does not find the row, so a deletion would not find it either.
         if found.record is not None and found.record.fences:
             return False  # A fencing token must outlive its key (see Record.fences).
         entry = self._states.cache.get(key)

@@ -170,6 +170,10 @@ class RecordCache:
         """Return a list of all (key, entry) pairs. This copies the whole cache, so it is only for rare operations."""
         return list(self._entries.items())
 
+    def entries_in(self, start: int, end: int) -> list[tuple[bytes, CacheEntry]]:
+        """Return the (key, entry) pairs whose key hash is in the range [start, end). This reads the whole cache."""
+        return [(key, entry) for key, entry in self._entries.items() if start <= entry.position < end]
+
     def shrink(self, committed: int) -> None:
         """Evict entries until the cache is within its memory limit, but keep those that are not on disk yet.
 

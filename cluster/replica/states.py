@@ -178,10 +178,8 @@ class KeyStates:
         are skipped. Other keys are updated when they enter the cache.
         """
         self._watermarks_ticket = ticket
-        for key, entry in self.cache.entries():
-            if absent_only and entry.state.record is not None:
-                continue  # This test comes first because it is cheaper than hashing the key.
-            if self.trees.partition_of(key) == partition:
+        for key, entry in self.cache.entries_in(*self.trees.partition_bounds(partition)):
+            if not absent_only or entry.state.record is None:
                 updated = self.watermarks.apply(key, entry.state)
                 if updated is not entry.state:
                     entry.state = updated

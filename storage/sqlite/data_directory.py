@@ -168,6 +168,10 @@ class DataDirectory:
         """Return the number of pages in the write-ahead log, or 0 if the database is closed. The file may be longer."""
         return self._page_counts()[0]
 
+    def pages_in_database(self) -> int:
+        """Return the number of pages in the database, or 0 if nothing has been committed since it was opened."""
+        return self._page_counts()[1]
+
     def bytes_to_grow(self, page_bytes: int) -> int:
         """Return how many bytes the database file will grow by at the next checkpoint."""
         return max(0, self._page_counts()[1] * page_bytes - self.database.stat().st_size)

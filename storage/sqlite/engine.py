@@ -370,6 +370,8 @@ class SqliteEngine:
             self.commit_sequence = outcome
             self.metadata.update(batch.metadata)
             self._journal.on_committed(plan)
+            if plan.obsolete_up_to:
+                self._journal.scale_to(self._directory.pages_in_database())
             self._schedule_idle_flush()
         elif isinstance(outcome, RetryableWriteError):
             self._journal.on_rolled_back(plan)

@@ -18,7 +18,7 @@ from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrie
 from kvstore.cluster.repair.anti_entropy.comparison import ReplicaComparer
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
 from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
-from kvstore.cluster.repair.tombstone_gc.participant import MEMBERSHIP_CHANGING
+from kvstore.cluster.repair.tombstone_gc.participant import MEMBERSHIP_CHANGING, PROBE_KEYS
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark, shortest_purge_after_s
 from kvstore.storage.ballot import EPOCH_MS, ballot_of, unix_ms_of
 from kvstore.storage.engine import StorageError
@@ -137,7 +137,9 @@ class TombstoneCollector:
         if watermark is None or watermark <= services.watermarks.gc_watermarks.get(partition, 0):
             return 0
         bounds = services.trees.partition_bounds(partition)
-        if not is_full_pass and not await services.engine.purgeable(*bounds, watermark, unix_ms_of(watermark)):
+        if not is_full_pass and not await services.engine.purgeable(
+            *bounds, watermark, unix_ms_of(watermark), PROBE_KEYS
+        ):
             return 0
         topology = services.topology()
         if topology.change is not None or topology.replica_ids[partition] != node_ids:
@@ -163,7 +165,7 @@ class TombstoneCollector:
     async def _send_barrier_request(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
         """Ask all members to raise or confirm a barrier, which guards against old writes while tombstones are purged.
 
-        Return the number of purgeable rows that the members report. Raises _GcBlocked unless every member agrees.
+        Return a positive number if a member has purgeable rows. Raises _GcBlocked unless every member agrees.
         """
         purgeable = 0
         for node_id, reply in (await self._broadcast(members, request, REPLY_TIMEOUT_S)).items():

@@ -14,6 +14,8 @@ from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import StorageError
 
 MEMBERSHIP_CHANGING = "a membership change is in progress"
+PROBE_KEYS = 16
+"""The most keys to read to learn whether a partition has anything to purge. One corrupt row must not hide the rest."""
 OldestVersions = Mapping[str, Callable[[int], int | None]]
 """Maps each kind of pending work, such as "a hint", to a function that returns its oldest version in a partition.
 
@@ -113,7 +115,8 @@ class GcParticipant:
         if reason is None and self._services.holds_partition(partition):
             try:
                 bounds = self._services.trees.partition_bounds(partition)
-                purgeable = len(await self._services.engine.purgeable(*bounds, watermark, unix_ms_of(watermark)))
+                keys = await self._services.engine.purgeable(*bounds, watermark, unix_ms_of(watermark), PROBE_KEYS)
+                purgeable = len(keys)
             except StorageError as error:
                 reason = str(error)
         respond(token, BarrierReply(reason is None, reason or "", purgeable))

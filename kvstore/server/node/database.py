@@ -51,6 +51,8 @@ class NodeDatabase:
             if not self._has_other_replicas:
                 raise
             await self._replace_corrupt_database(corruption)
+        if (reason := self.engine.legacy_indexes_reason) is not None:
+            log.warning("cannot upgrade the database's indexes; writes are slower until a restart can", reason=reason)
 
     async def close(self) -> None:
         """Commit the queued writes and close the database. This is safe to call after `open` has failed."""

@@ -21,6 +21,7 @@ may be retried.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, KeysView, Mapping, Sequence
+from itertools import filterfalse
 from operator import attrgetter, itemgetter
 
 import msgspec
@@ -45,18 +46,28 @@ VALUE_BYTES_MAX = 2_048
 ENTRY_BYTES_MAX = 1024 * 1024
 """A batch that would need a larger journal entry than this is a bulk load, and its rows are written directly."""
 FLUSH_ROWS = 16_384
-"""The journal of recent writes is flushed to the table when it holds this many keys. This bounds its memory use."""
+"""In a small database, the journal of recent writes is flushed to the table when it holds this many keys."""
+FLUSH_ROWS_MAX = 49_152
+"""In a larger database, the journal may hold one key for each database page, up to this limit on its memory use.
+
+A flush of scattered keys rewrites most pages of the key index, however few keys it has. The cost per key therefore
+stays the same only if the flush grows with the database.
+"""
+SORTED_RUN_KEYS = 2_048
+"""New keys are sorted in runs of this length. A flush then only merges the runs, which blocks the event loop less."""
 FLUSH_BYTES = 16 * 1024 * 1024
 """The journal of recent writes is flushed to the table when it reaches this many bytes. This bounds its memory use."""
 FLUSH_STEP = 1_024
-"""The most rows that one transaction copies from the journal to the table. This adds about 8 ms to the commit.
+"""The most rows that one transaction copies from the journal to the table, unless the flush falls behind the writes.
 
 Only bulk writes reach this limit (see FLUSH_ROWS_PER_STATE). The rows of a step share index pages, so larger steps cost
 less per row.
 """
+FLUSH_STEP_IDLE = 384
+"""The number of rows that a transaction without keys of its own copies. A write that arrives must wait for them."""
 FLUSH_STEP_MIN = 16
 """Even the smallest transaction copies this many rows from the journal to the table, so that a flush makes progress."""
-FLUSH_ROWS_PER_STATE = 8
+FLUSH_ROWS_PER_STATE = 4
 """For each key that a transaction writes, it copies at most this many older rows from the journal to the table.
 
 This keeps small commits fast.
@@ -126,10 +137,14 @@ class StateJournal:
             jitter: A factor for the row and byte thresholds at which journalled states are written to the records
                 table.
         """
+        self._jitter = jitter
         self._rows_max = FLUSH_ROWS * jitter
         self._bytes_max = FLUSH_BYTES * jitter
         self._slots = slots
         self._active = dict(states)
+        self._sorted_runs: list[bytes] = []
+        """Together with `_unsorted_keys`, the keys of `_active`. Superseded keys stay listed, and may appear twice."""
+        self._unsorted_keys = list(states)
         self._flushing: dict[bytes, ReplicaState] = {}
         self._flush_keys: list[bytes] = []
         """The keys that are being copied from the journal to the table, in key order. Those before `_flush_position`
@@ -193,6 +208,10 @@ class StateJournal:
         """Return True if the journal may hold a key whose Paxos promise is at or below `ballot`."""
         return min(self._active_promise_min, self._flushing_promise_min) <= ballot
 
+    def scale_to(self, database_pages: int) -> None:
+        """Adjust the number of keys at which a flush starts to the size of the database (see FLUSH_ROWS_MAX)."""
+        self._rows_max = max(FLUSH_ROWS, min(database_pages, FLUSH_ROWS_MAX)) * self._jitter
+
     def request_flush(self) -> None:
         """Start flushing the journalled states to the records table, unless a flush is already in progress."""
         self._small_commits = 0
@@ -203,7 +222,10 @@ class StateJournal:
             return
         self._flushing = self._active
         self._active = {}
-        self._flush_keys = sorted(self._flushing)
+        self._flush_keys = self._sorted_runs + self._unsorted_keys
+        self._flush_keys.sort()
+        self._sorted_runs = []
+        self._unsorted_keys = []
         self._flush_position = 0
         self._flush_boundary = self.last
         self._bytes = 0
@@ -231,9 +253,7 @@ class StateJournal:
         rows = sorted(direct.items(), key=_key_of) if direct else []
         plan = CommitPlan(sequence, journalled, superseded, encoded, rows, [], 0, 0, False, None)
         if self._flush_boundary and not self.is_write_blocked:
-            step = FLUSH_STEP
-            if batch.states:
-                step = min(step, max(FLUSH_STEP_MIN, FLUSH_ROWS_PER_STATE * len(batch.states)))
+            step = self._flush_step(len(batch.states))
             keys = self._flush_keys[self._flush_position : self._flush_position + step]
             plan.flush_progress = len(keys)
             flushing = self._flushing
@@ -244,6 +264,15 @@ class StateJournal:
         if encoded:
             plan.slot = self._slots.allocate(len(encoded))
         return plan
+
+    def _flush_step(self, new_states: int) -> int:
+        """Return the number of older rows to flush in a transaction that writes `new_states` keys."""
+        if not new_states:
+            return min(FLUSH_STEP, FLUSH_STEP_IDLE)
+        step = max(FLUSH_STEP_MIN, FLUSH_ROWS_PER_STATE * new_states)
+        # The journal would grow without bound if large batches added keys faster than the flush removes them.
+        is_behind = len(self._active) >= self._rows_max / 2 or self._bytes >= self._bytes_max / 2
+        return step if is_behind else min(step, FLUSH_STEP)
 
     def on_rolled_back(self, plan: CommitPlan) -> None:
         """After a rollback, free the row that was reserved for the transaction's journal entry, and pause journal
@@ -262,8 +291,12 @@ class StateJournal:
             self.last = plan.number
             self._bytes += plan.slot.size
         active = self._active
-        active.update(plan.journalled)
         if plan.journalled:
+            self._unsorted_keys += filterfalse(active.__contains__, plan.journalled)
+            if len(self._unsorted_keys) >= SORTED_RUN_KEYS:
+                self._sorted_runs += sorted(self._unsorted_keys)
+                self._unsorted_keys = []
+            active.update(plan.journalled)
             self._active_promise_min = min(self._active_promise_min, *map(_promise_of, plan.journalled.values()))
         for key in plan.superseded:
             active.pop(key, None)

@@ -47,6 +47,26 @@ async def test_updating_a_row_does_not_touch_the_hash_index(tmp_path: Path) -> N
     assert touched == ["IdxInsert"], "only the insertion of a new row may touch the index"
 
 
+async def test_rows_of_all_shards_are_listed_in_hash_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.storage.sqlite.writer.ROWS_PER_SHARD", 1)
+    colliding = [b"plumless", b"buckeroo"]
+    assert hash_of(colliding[0]) == hash_of(colliding[1])
+    keys = [*colliding, *(b"%d" % number for number in range(300))]
+    batches = [StorageBatch(dict.fromkeys(keys[start::60], accepted(5))) for start in range(60)]
+    database = await write_database(tmp_path, *batches)
+    assert run_sql(database, "SELECT count(DISTINCT shard) > 50 FROM records") == [(1,)]
+    engine = await open_engine(tmp_path)
+    for limit in (1, 40):
+        found: list[tuple[int, bytes]] = []
+        complete = False
+        while not complete:
+            page = await engine.rows(0, HASH_SPACE, found[-1] if found else None, limit)
+            found += [(hash_of(row.key), row.key) for row in page.rows]
+            complete = page.complete
+        assert found == sorted((hash_of(key), key) for key in keys)
+    await engine.close()
+
+
 async def test_purge_index_contains_only_rows_that_may_be_purged(tmp_path: Path) -> None:
     states = {b"%d" % number: accepted(number + 1) for number in range(500)}
     states |= {b"gone": ReplicaState(5, Record(5, 5, False, None)), b"promise": ReplicaState(5)}

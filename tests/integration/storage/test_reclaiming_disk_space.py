@@ -29,6 +29,23 @@ async def test_auto_vacuum_is_enabled_even_if_database_creation_was_interrupted(
     assert run_sql(database, "PRAGMA auto_vacuum") == [(2,)]
 
 
+async def test_queue_that_is_filled_and_drained_reuses_its_pages(tmp_path: Path) -> None:
+    engine = await open_engine(tmp_path)
+    sizes = []
+    for ballot in range(1_000, 1_016, 2):
+        keys = [b"queue/%d/%04d" % (ballot, number) for number in range(1_500)]
+        await engine.write(StorageBatch(dict.fromkeys(keys, accepted(ballot, b"." * 200))))
+        await engine.flush_journal()
+        await engine.write(StorageBatch(dict.fromkeys(keys, accepted(ballot + 1, None))))
+        while purgeable := await engine.purgeable(0, HASH_SPACE, ballot + 1, 0, limit=500):
+            assert len(purgeable) == 500
+            await engine.write(StorageBatch(drop=set(purgeable)))
+        sizes += run_sql(tmp_path / "kvstore.db", "PRAGMA page_count")
+    assert await engine.keys(b"", 1) == []
+    await engine.close()
+    assert sizes[-1] == pytest.approx(sizes[1], rel=0.05)
+
+
 async def test_space_of_deleted_rows_is_returned_to_the_file_system_in_steps(tmp_path: Path) -> None:
     engine = await open_engine(tmp_path)
     keys = [b"%d" % number for number in range(4_000)]

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from kvstore.storage.engine import CorruptRow, CorruptState, RepairFailed, StorageBatch, StorageEngine, StorageError
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
+from kvstore.storage.sqlite.indexes import SHARDS
 from tests.integration.storage.database_files import (
     INDEX_LEAF,
     PAGE_BYTES,
@@ -260,6 +261,17 @@ async def test_row_that_cannot_be_found_by_its_hash_is_repaired(tmp_path: Path, 
     assert [(finding.row, finding.key) for finding in found] == [(ROW, KEY)]
     assert "cannot be found by its key hash" in found[0].reason
     await repair_and_verify(engine, database, found, dict(states))
+
+
+@pytest.mark.parametrize(
+    ("shard", "stale_indexes"), [(7, ("records_by_place",)), (SHARDS, ()), (-1, ()), ("text", ("records_by_place",))]
+)
+async def test_corrupt_shard_is_repaired(database: Path, shard: object, stale_indexes: tuple[str, ...]) -> None:
+    update_row(database, "UPDATE records SET shard = ? WHERE key = ?", shard, KEY, skip_indexes=stale_indexes)
+    engine = await open_engine(database.parent)
+    found = await scrub_all(engine)
+    assert [(finding.row, finding.key, finding.is_index_fault) for finding in found] == [(ROW, KEY, True)]
+    await repair_and_verify(engine, database, found, dict(STATES))
 
 
 async def test_several_corrupt_rows_are_repaired_in_one_call(database: Path) -> None:

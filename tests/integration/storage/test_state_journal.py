@@ -173,6 +173,22 @@ def test_flush_threshold_is_scaled_by_the_jitter(jitter: float) -> None:
     assert written == pytest.approx(state_journal.FLUSH_ROWS * jitter, abs=100)
 
 
+def test_flush_keeps_up_with_batches_that_are_larger_than_its_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_journal, "FLUSH_ROWS", 1_000)
+    monkeypatch.setattr(state_journal, "FLUSH_STEP", 20)
+    monkeypatch.setattr(state_journal, "SORTED_RUN_KEYS", 250)
+    journal = StateJournal({}, 0, JournalSlots())
+    flushed = 0
+    for sequence in range(1, 100):
+        batch = StorageBatch({b"%d/%d" % (key, sequence): ReplicaState(sequence) for key in range(100)})
+        plan = journal.plan(batch, sequence)
+        assert plan.flushed == sorted(plan.flushed, key=lambda row: row[0])
+        flushed += len(plan.flushed)
+        journal.on_committed(plan)
+        assert len(journal) <= 2_000
+    assert flushed >= 99 * 100 - 2_000
+
+
 async def test_each_data_directory_has_its_own_stable_jitter(tmp_path: Path) -> None:
     jitters = set()
     for number in range(8):

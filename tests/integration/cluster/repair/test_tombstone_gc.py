@@ -176,6 +176,16 @@ async def test_more_tombstones_than_fit_in_one_transaction_are_all_purged() -> N
     assert all(node.replica.peek(key) is None for node in cluster.nodes for key in in_partition_0)
 
 
+async def test_one_purge_continues_after_its_first_list_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.cluster.replica.partition_operations.PURGEABLE_KEYS_MAX", 8)
+    cluster = await form_cluster(1, replicas=1, partitions=1)
+    ballot = cluster.nodes[0].ballots.next_ballot()
+    for number in range(30):
+        await cluster.send(0, Accept(b"%d" % number, Record(ballot, ballot, False, None), NONE))
+    purged, _ = await cluster.nodes[0].replica.partitions.purge(0, ballot, 0)
+    assert purged == 30
+
+
 # -- Writes that arrive after the purge --------------------------------------------------------------------------------
 
 
