@@ -13,7 +13,9 @@ from typing import Protocol
 
 import msgspec
 
+from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import Hint, Record, ReplicaState
+from kvstore.storage.scan_entry import ScanEntry as ScanEntry  # noqa: PLC0414 - the interface exports its types
 
 
 @dataclass(slots=True)
@@ -63,22 +65,6 @@ class CorruptState(msgspec.Struct, frozen=True):
     """Returned instead of a key's state when its row fails the checksum. It must never be treated as a missing key."""
 
     reason: str
-
-
-class ScanEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One key in the result of a scan. Its record contains the value only if the scan requested values."""
-
-    key: bytes
-    record: Record
-    size: int
-    """The length of the value in bytes, or 0 for a tombstone."""
-    tombstone: bool
-
-    @classmethod
-    def from_record(cls, key: bytes, record: Record, values: bool) -> ScanEntry:
-        """Build a scan entry from a complete record, leaving out the value unless `values` is True."""
-        listed = record if values else record.without_value()
-        return cls(key, listed, len(record.value or b""), record.value is None)
 
 
 class RowSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -265,6 +251,12 @@ class StorageEngine(Protocol):
         entries. If `values` is True, it also ends with the entry that reaches `value_bytes_max` bytes of values.
 
         A listing never returns or skips a corrupt row. It raises a StorageError that names the key.
+        """
+
+    async def read_range(self, query: RangeQuery) -> RangeBlock:
+        """Describe the committed records in the first part of a key range, as storage/ranges.py specifies.
+
+        The checksums of all returned rows are verified. Raises StorageError if one of them is corrupt.
         """
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:

@@ -23,4 +23,4 @@ version, a weak read of a locked key looks up whether the transaction has commit
 """
 RANGE_PROTOCOL = 11
 """The protocol version that adds reading key ranges in blocks, and comparing them by digest."""
-LATEST_PROTOCOL = OUTCOME_LOOKUP_PROTOCOL
+LATEST_PROTOCOL = RANGE_PROTOCOL

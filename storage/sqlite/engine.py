@@ -10,6 +10,7 @@ import contextlib
 import sqlite3
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 
@@ -32,12 +33,14 @@ from kvstore.storage.engine import (
     StorageBatch,
     StorageError,
 )
+from kvstore.storage.ranges import RangeBlock, RangeQuery, overlay, with_ballots
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import FLUSH_AFTER_S, CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
+from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 from kvstore.storage.sqlite.reader import SqliteReader
 from kvstore.storage.sqlite.scrub import scrub_step
 from kvstore.storage.sqlite.statements import batch_statements
@@ -93,6 +96,7 @@ class SqliteEngine:
         self.metadata: dict[str, bytes] = {}
         self.leaves: dict[int, int] = {}
         self._journal = StateJournal({}, 0, JournalSlots())
+        self._ranges = RangeScanner()
         self._jitter = 1.0
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""
@@ -221,6 +225,23 @@ class SqliteEngine:
         page = await self._usable_reader().scan(prefix, after, limit, values, value_bytes_max)
         matching = {key: state for key, state in journalled.items() if key.startswith(prefix) and key > (after or b"")}
         return _overlay_journal(page, matching, limit, values) if matching else page
+
+    async def read_range(self, query: RangeQuery) -> RangeBlock:
+        """Read a block of a key range. Journalled writes in the range are flushed to the table first, or merged into
+        the block if that fails.
+        """
+        start = query.keys.start
+        end = query.keys.end
+        if not self._journal.is_write_blocked and any(start <= key < end for key in self._journal.all()):
+            with contextlib.suppress(RetryableWriteError):
+                await self.flush_journal()
+        fetch = self._usable_reader().fetch_step
+        if not self._journal.is_write_blocked:
+            return await self._ranges.read(fetch, query)
+        journalled = {key: state.record for key, state in self._journal.all().items()}
+        block = await self._ranges.read(fetch, with_ballots(query))
+        overlay(block, journalled, query)
+        return block
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """Return all overwritten weak writes that are stored for proposing again, by (key, version)."""
@@ -369,6 +390,7 @@ class SqliteEngine:
         if isinstance(outcome, int):
             self.commit_sequence = outcome
             self.metadata.update(batch.metadata)
+            self._ranges.cache.invalidate(chain((key for key, _ in chain(plan.flushed, plan.direct)), batch.drop))
             self._journal.on_committed(plan)
             if plan.obsolete_up_to:
                 self._journal.scale_to(self._directory.pages_in_database())
@@ -404,6 +426,7 @@ class SqliteEngine:
                     await self._write_rows(StorageBatch())
 
     def _on_repair_finished(self, outcome: int | BaseException) -> None:
+        self._ranges.cache.clear()
         self._record_failure(outcome)
         if isinstance(outcome, int):
             self.commit_sequence = outcome

@@ -12,7 +12,8 @@ checksum.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import repeat
 from struct import Struct
 from typing import Any
 from zlib import crc32
@@ -60,6 +61,28 @@ def header_checksum(
         checksum_of_value,
     )
     return crc32(b"".join((numbers, key, content_type, fences or b"")))
+
+
+def header_checksums(
+    keys: Sequence[bytes],
+    promises: Iterable[int],
+    ballots: Iterable[int],
+    versions: Iterable[int],
+    weak: Iterable[int],
+    content_types: Sequence[bytes],
+    expiries_ms: Iterable[int],
+    fences: Iterable[bytes | None] | None,
+    value_checksums: Iterable[int],
+    value_sizes: Iterable[int],
+) -> list[int]:
+    """Return header_checksum() of many rows that have values, given as columns. `fences` is None if no row has any."""
+    numbers = (promises, ballots, versions, weak)
+    if fences is not None:
+        columns = (keys, *numbers, content_types, expiries_ms, fences, value_checksums, value_sizes)
+        return list(map(header_checksum, *columns))
+    lengths = (map(len, keys), map(len, content_types), repeat(_ABSENT), value_sizes)
+    headers = map(_HEADER.pack, *numbers, expiries_ms, *lengths, value_checksums)
+    return list(map(crc32, map(b"".join, zip(headers, keys, content_types, strict=True))))
 
 
 def append_checksum(key: bytes, content: bytes) -> bytes:

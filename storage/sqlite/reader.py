@@ -178,6 +178,10 @@ class SqliteReader:
             error_type = CorruptPages if is_malformed(error) else StorageError
             raise error_type(f"Listing failed for the records starting at {start}: {error}.") from error
 
+    async def fetch_step(self, sql: str, parameters: tuple[bytes | int, ...]) -> list[SqlRow]:
+        """Run one query of a scan, whose first parameter is where it starts. Raises StorageError."""
+        return await self._fetch_step(sql, parameters)
+
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """Return all overwritten weak writes that are stored for proposing again, by (key, version).
 

@@ -34,6 +34,7 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import hash_of
+from kvstore.storage.ranges import RangeBlock, RangeQuery, block_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.request_log import request_log_digest
 from kvstore.storage.sqlite.rows import format_key
@@ -205,6 +206,17 @@ class MemoryEngine:
             entries.append(entry)
             value_bytes += entry.size
         return ScanPage(entries, complete=True)
+
+    async def read_range(self, query: RangeQuery) -> RangeBlock:
+        self._check_usable()
+        states = self.directory.states
+        keys = sorted((key for key in states if key in query.keys), reverse=query.keys.reverse)
+        block = block_of((ScanEntry.from_record(k, r, True) for k in keys if (r := states[k].record)), query)
+        covered = query.keys if block.last is None else query.keys.through(block.last)
+        for key, reason in self.directory.corrupt_rows.items():
+            if key in covered and key in states:
+                raise StorageError(f"Listing failed at key {format_key(key)}: {reason}")
+        return block
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         self._check_usable()

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from kvstore.cluster.link.span_recorder import COMMIT, LOAD, RecordedWait, WaitRecorder, join_keys
 from kvstore.storage.engine import CorruptState, ScanPage, StorageBatch
+from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 
@@ -41,6 +42,10 @@ class TimedEngine(SqliteEngine):
     ) -> ScanPage:
         """Read one page of the keys with a prefix, and record how long that takes."""
         return await self._timed((), super().scan(prefix, after, limit, values, value_bytes_max))
+
+    async def read_range(self, query: RangeQuery) -> RangeBlock:
+        """Read one block of a key range, and record how long that takes."""
+        return await self._timed((), super().read_range(query))
 
     async def _timed(self, keys: Sequence[bytes], read: Awaitable[T]) -> T:
         wait = self._recorder.begin(LOAD, join_keys(keys), monotonic())

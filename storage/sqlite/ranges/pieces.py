@@ -1,0 +1,242 @@
+"""The SQL that reads one piece of a key range, and the decoding and verification of its result.
+
+A piece is read by a single aggregate query, for two reasons. Its digest and its rows then come from the same state of
+the database. And the result is one row of concatenated columns, whereas fetching a row for each key would make the
+reading thread compete with the event loop for the GIL once for each key.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
+from functools import cache
+from itertools import accumulate
+from typing import Any, NamedTuple
+from zlib import crc32
+
+import msgspec
+
+from kvstore.storage.engine import StorageError
+from kvstore.storage.keyspace import HASH_BITS
+from kvstore.storage.live_row import LiveRow
+from kvstore.storage.ranges import DIGEST_PRIMES, UNLIMITED, KeyRange, RangeBlock, RangeQuery, key_of
+from kvstore.storage.record import INTENT_TYPE
+from kvstore.storage.sqlite.integrity import header_checksums
+from kvstore.storage.sqlite.rows import SqlRow, format_key
+
+Fetch = Callable[[str, tuple[Any, ...]], Awaitable[list[SqlRow]]]
+"""Runs a query with positional parameters and returns all its rows. Raises StorageError."""
+
+_DEAD = 0
+_LIVE = 1
+_UNDECIDED = 2
+_SEPARATOR = b"\xff"
+"""The byte between concatenated keys or content types. Both are UTF-8, which never contains it."""
+_IN_RANGE = "FROM records WHERE key >= ?1 AND key < ?2"
+_HEADER_NUMBERS = ("promised", "ballot", "origin", "weak", "expires_at_ms", "value_checksum", "checksum")
+_decode_numbers = msgspec.json.Decoder(list[int]).decode
+
+
+class Piece(NamedTuple):
+    """The result of reading all rows of a key range."""
+
+    block: RangeBlock
+    first_key: bytes | None
+    """The lowest key that has a row, or None if the piece has no rows."""
+    last_key: bytes | None
+    first_expiry_ms: int
+    """The earliest expiry time of a live value, after which the summary is out of date."""
+
+    @property
+    def is_dead(self) -> bool:
+        """True if the piece has neither live nor undecided records."""
+        return not any(live or undecided for _, _, live, undecided in self.block.summaries.values())
+
+
+async def key_at(fetch: Fetch, keys: KeyRange, offset: int) -> bytes | None:
+    """Return the key of the row at position `offset` in the range, or None. This reads only the index of keys."""
+    rows = await fetch(f"SELECT key {_IN_RANGE} {_order(keys)} LIMIT 1 OFFSET ?3", (keys.start, keys.end, offset))
+    return _checked_key(rows[0][0], keys) if rows else None
+
+
+async def fit_to_limits(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> tuple[bytes | None, int, int]:
+    """Find the record in `keys` at which a block reaches the query's `limit` or `bytes_max`.
+
+    Return that record's key, or None if the range does not reach a limit. Also return how many records up to that point
+    are not dead, and the total size of their values.
+    """
+    not_dead = f"{_IN_RANGE} AND {_class_sql(query.wants_fenced_keys)} {_order(keys)} LIMIT ?5"
+    sql = (
+        f"SELECT count(*), {_joined('key')}, group_concat(size) "
+        f"FROM (SELECT key, ifnull(length(value), 0) AS size {not_dead})"
+    )
+    parameters = (keys.start, keys.end, query.dead_until_ms, query.live_after_ms, query.limit)
+    ((count, joined_keys, joined_sizes),) = await fetch(sql, parameters)
+    sizes = _numbers(joined_sizes)
+    total = sum(sizes)
+    if 0 < query.bytes_max <= total:
+        count, total = next(end for end in enumerate(accumulate(sizes), 1) if end[1] >= query.bytes_max)
+    elif count < query.limit:
+        return None, count, total
+    return _checked_key(_bytes(joined_keys).split(_SEPARATOR)[count - 1], keys), count, total
+
+
+async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece:
+    """Read all rows in `keys` as the query describes, ignoring its limits. Raises StorageError for a corrupt row."""
+    sql = _piece_sql(query.slices, query.wants_fenced_keys, query.wants_ballots, query.wants_rows, query.bytes_max > 0)
+    groups = await fetch(sql, (keys.start, keys.end, query.dead_until_ms, query.live_after_ms))
+    block = RangeBlock()
+    bounds: list[bytes] = []
+    first_expiry_ms = UNLIMITED
+    try:
+        for number, scanned, low, high, first, second, live, expiry_ms, expired_ms, *columns in groups:
+            if not scanned:
+                continue
+            bounds += (_checked_key(low, keys), _checked_key(high, keys))
+            undecided = _by_key(*columns[:2])
+            block.add_summary(number, (first, second, live, len(undecided)))
+            block.undecided.update(undecided)
+            block.scanned += scanned
+            block.expired_until_ms = max(block.expired_until_ms, expired_ms or 0)
+            first_expiry_ms = min(first_expiry_ms, expiry_ms or UNLIMITED)
+            block.ballots.update(_by_key(*columns[2:4]))
+            if query.wants_rows and live:
+                block.rows += _verified_rows(columns[4:])
+    except (ValueError, TypeError, struct.error, msgspec.DecodeError) as error:
+        raise _corrupt_range(keys) from error
+    if len(groups) > 1 or keys.reverse:
+        block.rows.sort(key=key_of, reverse=keys.reverse)
+    return Piece(block, min(bounds, default=None), max(bounds, default=None), first_expiry_ms)
+
+
+def _class_sql(wants_fenced_keys: bool) -> str:
+    """Return the SQL expression for the class of a row: _DEAD, _LIVE or _UNDECIDED. It never loads the value.
+
+    The checksum of a dead row is not verified. A row whose columns contradict each other is therefore undecided, and
+    the read of its key finds the corruption.
+    """
+    return f"""CASE
+        {f"WHEN fences IS NOT NULL THEN {_UNDECIDED}" if wants_fenced_keys else ""}
+        WHEN typeof(value) = 'null' THEN CASE value_checksum WHEN 0 THEN {_DEAD} ELSE {_UNDECIDED} END
+        WHEN typeof(value) <> 'blob' OR content_type = x'{INTENT_TYPE.encode().hex()}' THEN {_UNDECIDED}
+        WHEN expires_at_ms = 0 THEN {_LIVE}
+        WHEN expires_at_ms <= ?3 THEN {_DEAD}
+        WHEN expires_at_ms > ?4 THEN {_LIVE}
+        ELSE {_UNDECIDED} END"""
+
+
+@cache
+def _piece_sql(slices: int, wants_fenced_keys: bool, wants_ballots: bool, wants_rows: bool, wants_values: bool) -> str:
+    """Return the query for a piece, which has one result row for each slice of the key hash.
+
+    The LIMIT keeps SQLite from merging the two queries, which would compute the class again for each aggregate.
+    """
+    row_class = _class_sql(wants_fenced_keys)
+    live = f"FILTER (WHERE class = {_LIVE})"
+    undecided = f"FILTER (WHERE class = {_UNDECIDED})"
+    has_record = "FILTER (WHERE ballot <> 0)"
+    selected = ["key", "place", "ballot", "expires_at_ms", "length(value) AS size", f"{row_class} AS class"]
+    results = [
+        "0" if slices == 1 else f"(place * {slices}) >> {HASH_BITS}",
+        "count(*), min(key), max(key)",
+        *(f"sum(ballot % {inner} * (place + 1) % {outer})" for inner, outer in DIGEST_PRIMES),
+        f"count(*) {live}",
+        f"min(expires_at_ms) FILTER (WHERE expires_at_ms AND class = {_LIVE})",
+        f"max(expires_at_ms) FILTER (WHERE expires_at_ms AND class = {_DEAD})",
+        _joined("key", undecided),
+        f"group_concat(ifnull(size, 0)) {undecided}",
+    ]
+    signed_ballots = f"group_concat(CASE class WHEN {_DEAD} THEN -ballot ELSE ballot END) {has_record}"
+    results += [_joined("key", has_record), signed_ballots] if wants_ballots else ["NULL, NULL"]
+    if wants_rows:
+        selected += ["promised", "origin", "weak", "value_checksum", "checksum", "content_type", "fences"]
+        results += [_joined("key", live), _joined("content_type", live)]
+        results += [f"group_concat({column}) {live}" for column in (*_HEADER_NUMBERS, "size")]
+        fenced = f"FILTER (WHERE fences IS NOT NULL AND class = {_LIVE})"
+        results += [_joined("key", fenced), f"group_concat(hex(fences)) {fenced}"]
+        if wants_values:
+            selected.append("CASE WHEN expires_at_ms = 0 OR expires_at_ms > ?4 THEN value END AS value")
+            results.append(_joined("value", live, separator=b""))
+    rows = f"SELECT {', '.join(selected)} {_IN_RANGE} ORDER BY key LIMIT {UNLIMITED}"
+    return f"SELECT {', '.join(results)} FROM ({rows}) {'' if slices == 1 else 'GROUP BY 1'}"
+
+
+def _verified_rows(columns: Sequence[Any]) -> list[LiveRow]:
+    """Decode the concatenated columns of live rows, and verify their checksums. Raises StorageError if one is wrong."""
+    keys = _bytes(columns[0]).split(_SEPARATOR)
+    types = _bytes(columns[1]).split(_SEPARATOR)
+    promises, ballots, versions, weak, expiries, value_checksums, checksums, sizes = map(_numbers, columns[2:10])
+    fences = None
+    if columns[10] is not None:
+        fenced_keys = _bytes(columns[10]).split(_SEPARATOR)
+        by_key = dict(zip(fenced_keys, map(bytes.fromhex, columns[11].split(",")), strict=True))
+        fences = list(map(by_key.get, keys))
+    computed = header_checksums(
+        keys, promises, ballots, versions, weak, types, expiries, fences, value_checksums, sizes
+    )
+    _check_equal(keys, computed, checksums, "its header")
+    values: Sequence[bytes | None] = [None] * len(keys)
+    if len(columns) > 12:
+        joined = _bytes(columns[12])
+        values = found = [joined[end - size : end] for end, size in zip(accumulate(sizes), sizes, strict=True)]
+        _check_equal(keys, list(map(crc32, found)), value_checksums, "its value")
+    texts = {content_type: content_type.decode("utf-8", "surrogatepass") for content_type in set(types)}
+    return list(map(LiveRow, keys, versions, values, map(texts.__getitem__, types), expiries, sizes))
+
+
+def _check_equal(keys: list[bytes], computed: list[int], stored: list[int], part: str) -> None:
+    if computed != stored:
+        key = next(key for key, *pair in zip(keys, computed, stored, strict=True) if pair[0] != pair[1])
+        raise StorageError(
+            f"Listing failed: the record of key {format_key(key)} is corrupt: {part} does not match its checksum. "
+            "Read that key to repair it from its replicas."
+        )
+
+
+def _checked_key(key: object, keys: KeyRange) -> bytes:
+    """Return a key that a query found in `keys`. A corrupt index can yield anything, and a scan would never end."""
+    if not isinstance(key, bytes) or key not in keys:
+        raise _corrupt_range(keys)
+    return key
+
+
+def _corrupt_range(keys: KeyRange) -> StorageError:
+    return StorageError(
+        f"Listing failed: a record after the key {format_key(keys.start)} is corrupt. The background check for "
+        "corruption will find it."
+    )
+
+
+def _order(keys: KeyRange) -> str:
+    return "ORDER BY key DESC" if keys.reverse else "ORDER BY key"
+
+
+def _by_key(joined_keys: bytes | str | None, joined_numbers: str | None) -> dict[bytes, int]:
+    if joined_numbers is None:
+        return {}
+    return dict(zip(_bytes(joined_keys).split(_SEPARATOR), _numbers(joined_numbers), strict=True))
+
+
+def _numbers(joined: str | None) -> list[int]:
+    return _decode_numbers(f"[{joined or ''}]")
+
+
+def _joined(column: str, condition: str = "", separator: bytes = _SEPARATOR) -> str:
+    """Return the SQL that concatenates a BLOB column. _bytes() decodes the result."""
+    if concatenates_nul_bytes():
+        return f"CAST(group_concat({column}, x'{separator.hex()}') {condition} AS BLOB)"
+    return f"group_concat(hex({column}), '{separator.hex()}') {condition}"
+
+
+def _bytes(joined: bytes | str | None) -> bytes:
+    return bytes.fromhex(joined) if isinstance(joined, str) else joined or b""
+
+
+@cache
+def concatenates_nul_bytes() -> bool:
+    """Return True if SQLite's group_concat() keeps the bytes after a NUL byte. Older versions of SQLite drop them."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        (joined,) = connection.execute("SELECT CAST(group_concat(x'00ff') AS BLOB)").fetchone()
+    return bool(joined == b"\0\xff")

@@ -1,0 +1,104 @@
+"""Remembers the summaries of pieces of the key space, so that counting or skipping them again needs no query.
+
+A consumer of a queue asks again and again for the first key behind the same tombstones. With this cache, only the
+pieces that have changed since its last request are read from the database.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from kvstore.storage.ranges import KeyRange, RangeQuery
+from kvstore.storage.sqlite.ranges.pieces import Piece
+
+ROWS_MIN = 256
+"""A piece with fewer rows is not cached, because reading it again is cheap."""
+SUMMARIES_MAX = 65_536
+"""The cache is emptied when it holds this many summaries. That bounds its memory at about 40 MB, and is enough for 250
+million keys, or for 4 million where each of 64 partitions needs its own summary.
+"""
+
+
+@dataclass(slots=True, eq=False)
+class Interval:
+    """A key range in the cache. `piece` is None while the range is being read."""
+
+    start: bytes
+    end: bytes
+    slices: int
+    piece: Piece | None = None
+
+    def piece_for(self, query: RangeQuery) -> Piece | None:
+        """Return the cached piece, unless the query would sort one of its values into another class."""
+        piece = self.piece
+        if piece is None or self.slices != query.slices or piece.block.expired_until_ms > query.dead_until_ms:
+            return None
+        return piece if piece.first_expiry_ms > query.live_after_ms or piece.is_dead else None
+
+
+class SummaryCache:
+    """A sorted list of disjoint key ranges with their summaries. A change to any row in a range removes that range."""
+
+    def __init__(self) -> None:
+        self._starts: list[bytes] = []
+        self._intervals: list[Interval] = []
+        self._summaries = 0
+
+    def first_in(self, keys: KeyRange) -> Interval | None:
+        """Return the first cached range that overlaps `keys`, in the direction of `keys`."""
+        overlapping = self._overlapping(keys)
+        return self._intervals[overlapping[-1 if keys.reverse else 0]] if overlapping else None
+
+    def reserve(self, keys: KeyRange, slices: int) -> Interval | None:
+        """Start to watch a range for changes, before it is read. The caller must pass the result to store().
+
+        Return None if the range overlaps another one, which stays in the cache.
+        """
+        if self._summaries >= SUMMARIES_MAX:
+            self.clear()
+        if overlapping := self._overlapping(keys):
+            other = self._intervals[overlapping.start]
+            if (other.start, other.end) != (keys.start, keys.end) or other.piece is None:
+                return None
+            self._remove(overlapping.start)
+        interval = Interval(keys.start, keys.end, slices)
+        self._starts.insert(overlapping.start, keys.start)
+        self._intervals.insert(overlapping.start, interval)
+        self._summaries += slices
+        return interval
+
+    def store(self, interval: Interval, piece: Piece | None) -> None:
+        """Cache the piece of a reserved range, unless the range has changed since. Pass None if the read failed."""
+        position = bisect_left(self._starts, interval.start)
+        if position < len(self._intervals) and self._intervals[position] is interval:
+            if piece is None or piece.block.scanned < ROWS_MIN or piece.block.undecided:
+                self._remove(position)
+            else:
+                interval.piece = piece
+
+    def invalidate(self, keys: Iterable[bytes]) -> None:
+        """Remove the ranges that contain any of the keys, whose rows have changed."""
+        starts = self._starts
+        intervals = self._intervals
+        for key in keys if intervals else ():
+            if (following := bisect_right(starts, key)) and key < intervals[following - 1].end:
+                self._remove(following - 1)
+
+    def clear(self) -> None:
+        """Remove all ranges."""
+        self._starts.clear()
+        self._intervals.clear()
+        self._summaries = 0
+
+    def _overlapping(self, keys: KeyRange) -> range:
+        """Return the positions of the ranges that overlap `keys`. An empty result starts where `keys` would belong."""
+        first = bisect_right(self._starts, keys.start)
+        if first and self._intervals[first - 1].end > keys.start:
+            first -= 1
+        return range(first, bisect_left(self._starts, keys.end))
+
+    def _remove(self, position: int) -> None:
+        del self._starts[position]
+        self._summaries -= self._intervals.pop(position).slices

@@ -1,0 +1,144 @@
+"""SQLite computes the blocks of key ranges that the rules in storage/ranges.py specify."""
+
+import random
+import sqlite3
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.storage.engine import ScanEntry, StorageBatch, StorageError
+from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeBlock, RangeQuery, block_of, overlay, with_ballots
+from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState
+from kvstore.storage.sqlite.engine import SqliteEngine
+from kvstore.storage.sqlite.ranges import pieces, scanner, summary_cache
+
+ALL_KEYS = KeyRange(b"", END_OF_KEYS)
+KEYS = [b"\0lock/%d" % n for n in range(5)] + [f"k/{n:03}{'é' * (n % 3)}".encode() for n in range(150)]
+
+
+@pytest.fixture
+async def database(tmp_path):
+    engine = SqliteEngine(tmp_path)
+    await engine.open()
+    yield engine
+    await engine.close()
+
+
+def random_record(rng, dead_share):
+    ballot = rng.randrange(1, 1 << 62)
+    fences = {"lock": rng.randrange(9)} if rng.random() < 0.05 else None
+    if rng.random() < dead_share:
+        return rng.choice([None, Record(ballot, ballot, False, None, fences=fences)])
+    content_type = rng.choices(["", "text/plain; é", INTENT_TYPE], [10, 10, 1])[0]
+    value = rng.choice([b"", b"\0\xff,", rng.randbytes(rng.randrange(50))])
+    return Record(
+        ballot, ballot - 1, rng.random() < 0.5, value, content_type, rng.choice([0, 0, 0, 10, 20, 30]), fences
+    )
+
+
+def random_query(rng):
+    bounds = rng.choice([(b"", END_OF_KEYS), sorted(rng.sample(KEYS, 2))])
+    limit = rng.choice([0, 0, 1, 7, 500])
+    dead_until_ms, live_after_ms = sorted(rng.choices([0, 10, 20, 30], k=2))
+    return RangeQuery(
+        KeyRange(*bounds, reverse=rng.random() < 0.5),
+        limit,
+        bytes_max=rng.choice([0, 60, 1 << 20]) if limit else 0,
+        wants_rows=bool(limit) and rng.random() < 0.7,
+        wants_ballots=rng.random() < 0.2,
+        slices=rng.choice([1, 1, 1, 5]),
+        dead_until_ms=dead_until_ms,
+        live_after_ms=live_after_ms,
+        wants_fenced_keys=rng.random() < 0.1,
+    )
+
+
+def expected_block(records, query):
+    keys = sorted((key for key in records if key in query.keys and records[key]), reverse=query.keys.reverse)
+    return block_of([ScanEntry.from_record(key, records[key], True) for key in keys], query)
+
+
+def comparable(block: RangeBlock) -> RangeBlock:
+    """Leave out the number of scanned rows, which in SQLite includes the rows that have only a promise."""
+    return replace(block, scanned=0)
+
+
+async def write(engine, records):
+    states = {key: ReplicaState(record.ballot if record else 5, record) for key, record in records.items()}
+    await engine.write(StorageBatch(states))
+
+
+@pytest.mark.parametrize(("dead_share", "keeps_nul_bytes"), [(0.1, True), (0.5, False), (0.97, True)])
+async def test_blocks_match_the_rules_while_rows_change(database, monkeypatch, dead_share, keeps_nul_bytes):
+    monkeypatch.setattr(scanner, "PIECE_ROWS", 16)
+    monkeypatch.setattr(scanner, "UNDECIDED_MAX", len(KEYS))
+    monkeypatch.setattr(summary_cache, "ROWS_MIN", 4)
+    if not keeps_nul_bytes:
+        monkeypatch.setattr(pieces, "concatenates_nul_bytes", lambda: False)
+        monkeypatch.setattr(pieces, "_piece_sql", pieces._piece_sql.__wrapped__)
+    rng = random.Random(dead_share)
+    records = {key: random_record(rng, dead_share) for key in KEYS}
+    await write(database, records)
+    for step in range(150):
+        if step % 10 == 0:
+            changed = {key: random_record(rng, dead_share) for key in rng.sample(KEYS, rng.choice([1, 12]))}
+            await write(database, changed)
+            records |= changed
+        if step % 25 == 0:
+            purged = rng.choice(KEYS)
+            await database.write(StorageBatch(drop={purged}))
+            records[purged] = None
+        query = random_query(rng)
+        assert comparable(await database.read_range(query)) == comparable(expected_block(records, query)), query
+
+
+async def test_overlay_gives_the_block_of_the_replaced_records():
+    rng = random.Random(1)
+    for _ in range(50):
+        stored = {key: random_record(rng, 0.3) for key in KEYS}
+        replacements = {key: random_record(rng, 0.3) for key in rng.sample(KEYS, 30)}
+        query = replace(random_query(rng), limit=500, bytes_max=1 << 20, dead_until_ms=0)
+        block = expected_block(stored, with_ballots(query))
+        overlay(block, replacements, query)
+        assert comparable(block) == comparable(expected_block(stored | replacements, query))
+
+
+async def test_unchanged_tombstones_are_read_only_once(database, monkeypatch):
+    await write(database, {b"k/%05d" % n: Record(n + 1, n + 1, False, None) for n in range(9_000)})
+    await write(database, {b"k/last": Record(1, 1, False, b"value")})
+    query = RangeQuery(ALL_KEYS, limit=1, wants_rows=True)
+    first = await database.read_range(query)
+    rows_read = []
+
+    async def counting(*arguments):
+        piece = await pieces.read_piece(*arguments)
+        rows_read.append(piece.block.scanned)
+        return piece
+
+    monkeypatch.setattr(scanner, "read_piece", counting)
+    assert await database.read_range(query) == first
+    assert [row.key for row in first.rows] == [b"k/last"]
+    assert sum(rows_read) < scanner.PIECE_ROWS
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["value = x'76616c7566'", "origin = origin + 1", "content_type = x'41'", "promised = 'text'", "ballot = 1.5"],
+)
+async def test_corrupt_row_is_never_returned(database, tmp_path, change):
+    await write(database, {key: Record(9, 9, False, b"value") for key in (b"a", b"b", b"c")})
+    await database.flush_journal()
+    with closing(sqlite3.connect(next(tmp_path.glob("*.db")), isolation_level=None)) as other:
+        other.execute(f"UPDATE records SET {change} WHERE key = x'62'")
+    with pytest.raises(StorageError, match="corrupt"):
+        await database.read_range(RangeQuery(ALL_KEYS, 10, 1 << 20, wants_rows=True))
+
+
+@pytest.mark.parametrize("value", ["NULL", "0"])
+async def test_value_that_corruption_has_removed_does_not_pass_for_a_tombstone(database, tmp_path, value):
+    await write(database, {b"a": Record(9, 9, False, b"value")})
+    await database.flush_journal()
+    with closing(sqlite3.connect(next(tmp_path.glob("*.db")), isolation_level=None)) as other:
+        other.execute(f"UPDATE records SET value = {value}")
+    assert list((await database.read_range(RangeQuery(ALL_KEYS))).undecided) == [b"a"]
