@@ -156,6 +156,7 @@ class NodeComponents(ABC):
     def _build_replica(self, cache_bytes_max: int) -> None:
         ceiling_ms = int(self._engine.metadata.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(self._clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
+        self.ballots.skew_max_ms = int(2000 * self._clock_offset_max_s)
         self.health = NodeHealth(self._on_healthy)
         self.peer_health = PeerHealth(self._transport.is_alive, self.node_id, self.health)
         self.trees = HashTrees(self._topology().partitions, self._engine.leaves)
@@ -250,7 +251,7 @@ class NodeComponents(ABC):
             context, self.primary, coordinator.submit, topology, self.node_id, self._tasks
         )
         # These entry points are bound methods instead of wrappers, which saves one call per request.
-        self.page = KeyLister(context, coordinator.read, topology, self.node_id).page
+        self.page = KeyLister(context, coordinator.read, topology, self.node_id, self._announce_expiry).page
         self.write = coordinator.write
         self.begin_write = coordinator.begin_write
         self.begin_writes = coordinator.begin_writes
@@ -258,6 +259,9 @@ class NodeComponents(ABC):
         self.locks = ClusterLocks(
             context, self.primary, topology, self.node_id, self._tasks, read=coordinator.read, page=self.page
         )
+
+    async def _announce_expiry(self, expired_until_ms: int) -> None:
+        await self.heartbeats.announce_expiry(expired_until_ms)
 
     def _build_monitors(self, disk_reserve_bytes: int) -> None:
         self.disk_monitor = DiskMonitor(self._engine, self._commits, self.health, self._tasks, disk_reserve_bytes)

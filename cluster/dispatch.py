@@ -27,6 +27,7 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
     WrongEpoch,
 )
+from kvstore.cluster.protocol.range_messages import ReadRange
 from kvstore.cluster.protocol.rebalancing_messages import PrimaryHandoffRequest, ProgressRequest, StreamRequest
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
@@ -72,7 +73,7 @@ class RequestDispatcher:
             (PrepareMany, _inline(node.replica.handle_prepares)),
             (ReplicaRequest, self._handle_single_key),
             (Forward | ForwardMany, node.forward_handler.handle),
-            (Scan, self._in_task(self._scan, "scan")),
+            (Scan | ReadRange, self._in_task(self._scan, "scan")),
             (UnderEpoch, self._handle_earlier_epoch),
             (Heartbeat, _inline(node.heartbeats.handle)),
             (LockPeerRequest, self._handle_lock_request),
@@ -157,11 +158,11 @@ class RequestDispatcher:
         else:
             respond(token, StatsReply(await self._collect_stats()))
 
-    async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
+    async def _scan(self, scan: Scan | ReadRange, respond: Respond, token: int) -> None:
         reason = self._health.read_rejection() if self._health.flags else None
         if reason is None:
             epoch = self._topology().epoch
-            reply = await self._replica.scan(scan)
+            reply = await (self._replica.scan(scan) if isinstance(scan, Scan) else self._replica.read_range(scan.query))
             if not self._topology().serves(epoch):
                 reply = Unhealthy("partitions were moved during the scan")
             # Check the health again, because rows may have been lost during the scan.

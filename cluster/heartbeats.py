@@ -51,6 +51,8 @@ class Heartbeats:
         self._state_loss = state_loss
         self._clock_monitor = clock_monitor
         self._clock = services.context.clock
+        self._ballots = services.context.ballots
+        self._announced_expiry_ms = 0
         self._peer_health = services.context.peer_health
         self._transport = services.context.transport
         self._last_received_s: dict[int, float] = {}
@@ -94,6 +96,18 @@ class Heartbeats:
             await broadcast(self._transport, dict.fromkeys(peers, self._new_heartbeat()), timeout_s)
             await asyncio.sleep(FLUSH_DELAY_S)
 
+    async def announce_expiry(self, expired_until_ms: int) -> None:
+        """Make the clocks of the live members catch up with a time up to which values were reported as expired.
+
+        A member that misses this heartbeat learns the time from the next heartbeat of any other member.
+        """
+        ballots = self._ballots
+        if expired_until_ms > max(self._announced_expiry_ms, ballots.now_ms() - ballots.skew_max_ms):
+            ballots.catch_up(expired_until_ms)
+            peers = filter(self._transport.is_alive, self._peers)
+            await broadcast(self._transport, dict.fromkeys(peers, self._new_heartbeat()), 2 * HEARTBEAT_INTERVAL_S)
+            self._announced_expiry_ms = max(self._announced_expiry_ms, expired_until_ms)
+
     def handle(self, heartbeat: Heartbeat, respond: Respond, token: int) -> None:
         """Record a peer's heartbeat, and reply at once with this node's own status."""
         state_loss = self._state_loss
@@ -101,6 +115,7 @@ class Heartbeats:
         self._reported_flags[heartbeat.node_id] = heartbeat.health_flags
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
         self._restore.merge(heartbeat.restore_state)
+        self._ballots.catch_up(heartbeat.expired_until_ms)
         peer_history = state_loss.on_heartbeat(heartbeat)
         is_recorded = state_loss.is_history_durable(heartbeat.node_id)
         reply = HeartbeatReply(
@@ -108,11 +123,12 @@ class Heartbeats:
             state_loss.reported_sequence,
             self._health_flags,
             peer_history,
-            self._services.context.ballots.highest,
+            self._ballots.highest,
             is_recorded,
             state_loss.history_quality(heartbeat),
             LATEST_PROTOCOL,
             self._restore.state,
+            self._ballots.floor_ms,
         )
         respond(token, reply)
 
@@ -125,6 +141,7 @@ class Heartbeats:
                 self._reported_flags[node_id] = reply.health_flags
             self._update_peer(node_id, reply.protocol)
             self._restore.merge(reply.restore_state)
+            self._ballots.catch_up(reply.expired_until_ms)
             self._state_loss.on_heartbeat_reply(node_id, reply, sent_s, boot)
 
     def _update_peer(self, node_id: int, protocol: int) -> None:
@@ -142,6 +159,7 @@ class Heartbeats:
             boot,
             LATEST_PROTOCOL,
             self._restore.state,
+            self._ballots.floor_ms,
         )
 
     @property

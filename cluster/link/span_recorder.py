@@ -17,6 +17,7 @@ import msgspec
 
 from kvstore.cluster.protocol import messages
 from kvstore.cluster.protocol.lock_messages import LockAcquire, LockStep
+from kvstore.cluster.protocol.range_messages import ReadRange
 
 LONG_WAIT_S = 0.02
 """For request tracing, waits at least this long are kept in their own buffer, where short waits cannot push them out.
@@ -65,6 +66,7 @@ _RECORDED_REQUESTS: dict[type, tuple[str, Callable[[Any], bytes]]] = {
     messages.Forward: (FORWARD, lambda request: request.key),
     messages.ForwardMany: (FORWARD, lambda batch: join_keys([key for key, _ in batch.puts])),
     messages.Scan: ("list", lambda _: b""),
+    ReadRange: ("list", lambda _: b""),
     LockAcquire: (FORWARD, lambda request: request.waiting.key),
     LockStep: (FORWARD, lambda request: request.key),
 }

@@ -172,7 +172,7 @@ class ClusterLocks:
             )
             if not isinstance(listed, ListOk):
                 return listed
-            values = [(entry.key, entry.record.value or b"") for entry in listed.entries]
+            values = [(entry.key, entry.value or b"") for entry in listed.entries]
             inspect_timeout_s = max(INSPECT_TIMEOUT_S, min(LIST_INSPECT_TIMEOUT_S, left_s / 3))
             held += [status for status in await self._statuses(values, inspect_timeout_s) if status.holders]
             after_key = listed.next_after

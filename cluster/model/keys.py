@@ -18,3 +18,6 @@ FIRST_USER_KEY = b"\x01"
 """All internal keys sort below this key, and no application key does."""
 TOKENS_KEY = REGISTER_PREFIX + b"tokens"
 """The internal key that stores the access tokens. Every node that requires authentication polls this key."""
+
+AFTER_INTERNAL_KEYS = REGISTER_PREFIX + b"\xff"
+"""A key that sorts after all internal keys and before all application keys. Keys are UTF-8, so none contains 0xFF."""

@@ -29,7 +29,7 @@ from enum import IntEnum
 import msgspec
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.storage.engine import ScanEntry
+from kvstore.storage.live_row import LiveRow
 from kvstore.storage.record import NonNegativeInt64, Record
 from kvstore.storage.request_log import RequestId
 
@@ -124,15 +124,24 @@ class ReadRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class ListRequest(msgspec.Struct, frozen=True, gc=False):
-    """A request to list one page of the keys that have a given prefix."""
+    """A request to list or count one page of the keys that have a given prefix."""
 
     prefix: bytes
     after: bytes | None
+    """The page starts after this key, in the direction of the listing."""
     limit: int
+    """The most keys to list. With 0, the keys are only counted, for as long as the timeout allows."""
     values: bool
     level: Level
     needed: int
     timeout_s: float
+    start: bytes = b""
+    """The lowest key to list."""
+    end: bytes = b""
+    """Only keys below this one are listed. An empty value means that there is no such bound."""
+    reverse: bool = False
+    delimiter: bytes = b""
+    """Keys that contain this text after the prefix are listed only as their common prefix, up to and including it."""
 
 
 class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -246,13 +255,15 @@ class TimedOut(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ListOk(msgspec.Struct, frozen=True, gc=False):
-    """One page of existing keys in byte order, each with its version, size, content type and, if requested, value."""
+    """One page of existing keys in order, each with its version, size, content type and, if requested, value."""
 
-    entries: list[ScanEntry]
+    entries: list[LiveRow]
     next_after: bytes | None
     """The `after` argument that fetches the next page, or None if this is the last page."""
     acks: int
     replicas: tuple[str, ...]
+    count: int = 0
+    """The number of keys on the page. It is also set if the keys were only counted."""
 
 
 WriteOutcome = WriteOk | Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown

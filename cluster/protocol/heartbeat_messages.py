@@ -54,6 +54,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     restore_state: int = 0
     """What the replying node knows about a restore from a backup (snapshots/restore_status.py). Older nodes ignore it.
     """
+    expired_until_ms: int = 0
+    """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
@@ -73,3 +75,5 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     protocol: int = STATIC_MEMBERSHIP_PROTOCOL
     restore_state: int = 0
     """What the sender knows about a restore from a backup (snapshots/restore_status.py)."""
+    expired_until_ms: int = 0
+    """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""

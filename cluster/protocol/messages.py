@@ -23,6 +23,7 @@ from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUna
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.lock_messages import LockPeerReply, LockPeerRequest
 from kvstore.cluster.protocol.prepared import RecordSummary
+from kvstore.cluster.protocol.range_messages import RangeReply, ReadRange
 from kvstore.cluster.protocol.rebalancing_messages import RebalancingReply, RebalancingRequest
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.protocol.snapshot_messages import SnapshotReply, SnapshotRequest
@@ -295,7 +296,7 @@ class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50)
 
     reply_type: ClassVar[type] = object
     epoch: int
-    request: ReadRecord | DigestRead | Prepare | PrepareMany | Accept | AcceptMany | Scan | RepairRequest
+    request: ReadRecord | DigestRead | Prepare | PrepareMany | Accept | AcceptMany | Scan | ReadRange | RepairRequest
 
 
 class TopologyRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
@@ -315,6 +316,7 @@ PeerRequest = (
     | Forward
     | ForwardMany
     | Scan
+    | ReadRange
     | Heartbeat
     | IsTxnRunning
     | StatsRequest
@@ -341,6 +343,7 @@ PeerReply = (
     | ForwardReply
     | ForwardManyReply
     | ScanReply
+    | RangeReply
     | HeartbeatReply
     | TxnRunningReply
     | StatsReply
@@ -383,4 +386,4 @@ def is_safe_with_bad_clock(request: PeerRequest) -> bool:
     kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:
         return type(request.change) is ReadBack  # type: ignore[union-attr]
-    return kind is Heartbeat or kind is ReadRecord or kind is DigestRead or kind is Scan or kind is StatsRequest
+    return kind in (Heartbeat, ReadRecord, DigestRead, Scan, ReadRange, StatsRequest)

@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import Record
 
 
@@ -22,6 +23,15 @@ class ReadSnapshotReply(Struct, frozen=True, array_like=True, gc=False, tag=71):
     records: dict[bytes, Record]
     last: bytes | None
     """The last key that this page covers, or None if this is the final page."""
+
+
+class SnapshotRangeReply(Struct, frozen=True, array_like=True, gc=False, tag=111):
+    """The reply to ReadSnapshotRange: a block of what the replica held when the snapshot was taken."""
+
+    block: RangeBlock | None
+    """None if the records that have been overwritten since are too large for one block. Use ReadSnapshot instead."""
+    records: dict[bytes, Record]
+    """The whole record of each key that the block lists as undecided."""
 
 
 class PauseCommits(Struct, frozen=True, array_like=True, gc=False, tag=70):
@@ -51,6 +61,15 @@ class ReadSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=72):
     after: bytes
 
 
+class ReadSnapshotRange(Struct, frozen=True, array_like=True, gc=False, tag=111):
+    """Asks a member for a block of a key range as it was at the time of the snapshot. It needs RANGE_PROTOCOL."""
+
+    reply_type: ClassVar[type] = SnapshotRangeReply
+    snapshot: str
+    epoch: int
+    query: RangeQuery
+
+
 class DropSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=73):
     """Tells a member to discard a snapshot, and to resume commits if it is still paused."""
 
@@ -60,5 +79,5 @@ class DropSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=73):
     """True if a complete backup was made from the snapshot."""
 
 
-SnapshotRequest = PauseCommits | ResumeCommits | ReadSnapshot | DropSnapshot
-SnapshotReply = SnapshotAck | ReadSnapshotReply
+SnapshotRequest = PauseCommits | ResumeCommits | ReadSnapshot | ReadSnapshotRange | DropSnapshot
+SnapshotReply = SnapshotAck | ReadSnapshotReply | SnapshotRangeReply

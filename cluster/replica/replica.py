@@ -39,6 +39,7 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
 )
 from kvstore.cluster.protocol.prepared import summary_of
+from kvstore.cluster.protocol.range_messages import RangeReply
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.loading import RecordLoader
@@ -52,6 +53,7 @@ from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageEngine, StorageError
 from kvstore.storage.group_commit import GroupCommit
+from kvstore.storage.ranges import RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 
 log = structlog.get_logger()
@@ -362,6 +364,23 @@ class Replica:
             ):
                 return Unhealthy(reason)
         return ScanReply(page.entries, page.complete)
+
+    async def read_range(self, query: RangeQuery) -> RangeReply | Unhealthy:
+        """Return a block of this replica's committed records, or Unhealthy if the block covers a corrupt key."""
+        try:
+            while True:
+                repaired_before = self.restorer.repaired_count
+                block = await self._engine.read_range(query)
+                if self.restorer.repaired_count == repaired_before:
+                    break  # Otherwise the block may lack a key that was repaired while it was read.
+        except StorageError as error:
+            log.error("corrupt record found while listing keys", prefix=repr(query.keys.start), error=str(error))
+            return Unhealthy(str(error))
+        covered = query.keys if block.last is None else query.keys.through(block.last)
+        for key, reason in self.states.corrupt.items():
+            if key in covered:
+                return Unhealthy(reason)
+        return RangeReply(block)
 
 
 def _discard_reply(token: int, reply: PeerReply) -> None:

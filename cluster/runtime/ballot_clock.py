@@ -11,6 +11,9 @@ The clock gives two guarantees:
 - The physical time advances with the monotonic clock, and is periodically synchronised with the wall clock. If the wall
   clock jumps by more than the allowed offset, the jump is followed only once the wall clocks of a majority of members
   agree with it.
+
+The physical time also decides which values have expired. A listing that has skipped expired values makes the clocks of
+the other nodes catch up with their expiry times (`catch_up`), so that a slower clock does not show those values again.
 """
 
 from __future__ import annotations
@@ -60,6 +63,10 @@ class BallotClock:
         self._node_id = node_id
         self._reserve = reserve
         self._offset_ms = clock.wall_ms() - int(clock.monotonic_s() * 1000)
+        self.floor_ms = 0
+        """The physical time is never below this Unix time, which another node's clock has already passed."""
+        self.skew_max_ms = 0
+        """How far two clocks can be apart while both count as right. Its owner sets this from the allowed offset."""
         self._ceiling_ms = ceiling_ms
         self._requested_ms = ceiling_ms
         self._last = max(ceiling_ms - EPOCH_MS, 0) * COUNTERS_MAX
@@ -69,6 +76,15 @@ class BallotClock:
 
     def now_ms(self) -> int:
         """Return the physical time of this clock in Unix milliseconds."""
+        own_ms = self._offset_ms + int(self._clock.monotonic_s() * 1000)
+        return own_ms if own_ms > self.floor_ms else self.floor_ms  # noqa: FURB136 - faster than max()
+
+    def catch_up(self, unix_ms: int) -> None:
+        """Make the physical time at least `unix_ms`, unless that is further ahead than a right clock can be."""
+        if self.floor_ms < unix_ms <= self._own_ms() + self.skew_max_ms:
+            self.floor_ms = unix_ms
+
+    def _own_ms(self) -> int:
         return self._offset_ms + int(self._clock.monotonic_s() * 1000)
 
     def ballot_at_age(self, ms: int) -> int:
@@ -170,8 +186,10 @@ class BallotClock:
         Return the difference between the two in seconds. Pass `is_shared` if the wall clocks of a majority of members
         agree with this node's wall clock; a jump of any size is then followed.
         """
-        step_ms = self._clock.wall_ms() - self.now_ms()
+        step_ms = self._clock.wall_ms() - self._own_ms()
         if is_shared or abs(step_ms) <= allowed_offset_s * 1000:
             self._offset_ms += step_ms
+        if self.floor_ms > self._own_ms() + self.skew_max_ms:  # The whole cluster's time has been corrected.
+            self.floor_ms = 0
         self.credible_max = self._credible_limit()
         return step_ms / 1000

@@ -19,13 +19,16 @@ from kvstore.cluster.protocol.snapshot_messages import (
     DropSnapshot,
     PauseCommits,
     ReadSnapshot,
+    ReadSnapshotRange,
     ReadSnapshotReply,
     ResumeCommits,
     SnapshotAck,
+    SnapshotRangeReply,
     SnapshotRequest,
 )
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import StorageError
+from kvstore.storage.engine import CorruptState, StorageError
+from kvstore.storage.ranges import RangeBlock, RangeQuery, overlay, with_ballots
 from kvstore.storage.record import Record
 
 PAUSE_S_MAX = 2.0
@@ -92,6 +95,23 @@ class PreimageStore:
                 if (bytes_left := bytes_left - len(record.value or b"")) < 0:
                     return ReadSnapshotReply(records, entry.key)
         return ReadSnapshotReply(records, None if current.complete else current.entries[-1].key)
+
+    @property
+    def has_changes(self) -> bool:
+        """True if any key has changed since the snapshot was taken."""
+        return bool(self._locations)
+
+    def block_of(self, current: RangeBlock, records: dict[bytes, Record], query: RangeQuery) -> SnapshotRangeReply:
+        """Convert a block of current records, and the `records` of its undecided keys, to their state in the snapshot.
+
+        The block must have ballots if any key has changed. Raises OSError.
+        """
+        changed = current.ballots.keys() & self._locations.keys()
+        if sum(location[1] for key in changed if (location := self._locations[key])) > SCAN_VALUE_BYTES_MAX:
+            return SnapshotRangeReply(None, {})
+        preimages = {key: self._preimage(key) for key in changed}
+        overlay(current, preimages, query)
+        return SnapshotRangeReply(current, {key: preimages.get(key) or records[key] for key in current.undecided})
 
     def _preimage(self, key: bytes) -> Record | None:
         if (location := self._locations[key]) is None:
@@ -191,13 +211,15 @@ class SnapshotPreimages:
             self._drop(name)
 
     async def _serve(
-        self, store: PreimageStore, request: ResumeCommits | ReadSnapshot, respond: Respond, token: int
+        self,
+        store: PreimageStore,
+        request: ResumeCommits | ReadSnapshot | ReadSnapshotRange,
+        respond: Respond,
+        token: int,
     ) -> None:
         store.used_s = self._now_s()
         try:
-            reply = await (
-                self._resume_reply() if isinstance(request, ResumeCommits) else self._page(store, request.after)
-            )
+            reply = await (self._resume_reply() if isinstance(request, ResumeCommits) else self._read(store, request))
         except (StorageError, OSError) as error:
             self._drop(request.snapshot)
             reply = Unhealthy(str(error))
@@ -213,13 +235,32 @@ class SnapshotPreimages:
         values, _ = await services.engine.estimate_size(*services.trees.partition_bounds(sample))
         return SnapshotAck(values * services.trees.partitions)
 
-    async def _page(self, store: PreimageStore, after: bytes) -> PeerReply:
+    async def _read(self, store: PreimageStore, request: ReadSnapshot | ReadSnapshotRange) -> PeerReply:
         # Wait until the writes that were only in memory when the snapshot was taken are on disk.
         await self._services.commits.wait(self._services.commits.ticket)
-        current = await self._services.replica.scan(Scan(b"", after, PAGE_KEYS, values=True))
+        if isinstance(request, ReadSnapshotRange):
+            return await self._block(store, request.query)
+        current = await self._services.replica.scan(Scan(b"", request.after, PAGE_KEYS, values=True))
         if store.generation != self._generation():
             return SNAPSHOT_GONE
         return store.page_of(current) if isinstance(current, ScanReply) else current
+
+    async def _block(self, store: PreimageStore, query: RangeQuery) -> PeerReply:
+        """Read a block of the snapshot. The ballots, which show the changed keys, are read only if there are any."""
+        while True:
+            has_ballots = store.has_changes
+            current = await self._services.replica.read_range(with_ballots(query) if has_ballots else query)
+            if isinstance(current, Unhealthy):
+                return current
+            records = {}
+            for key, state in (await self._services.engine.load(list(current.block.undecided))).items():
+                if isinstance(state, CorruptState) or state.record is None:
+                    return SnapshotRangeReply(None, {})
+                records[key] = state.record
+            if store.generation != self._generation():
+                return SNAPSHOT_GONE
+            if has_ballots or not store.has_changes:
+                return store.block_of(current.block, records, query)
 
     def _generation(self) -> object:
         """Return a value that changes whenever rebalancing or recovery may have changed rows.

@@ -3,32 +3,43 @@
 All members pause their commits, and therefore all acknowledgements, until the last member has paused. At that moment
 the members hold what a power failure of all nodes would have left: every acknowledged write, and no write that was sent
 later. Each member preserves that state while the snapshot is read (preimages.py).
+
+A page is read like a block of a listing: one replica sends the rows, and the others send digests. Here all replicas take
+part, because a backup includes a weak write that only one of them has. If a digest differs, or a member runs an older
+release, every replica sends its records for that page.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from kvstore.cluster.coordination.reading.range_comparison import Blocks, choose_quorums, merge_by_digest
+from kvstore.cluster.coordination.reading.range_reader import read_aligned
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.snapshot_bodies import Snapshot
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.protocol.acceptor import newest
+from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages import PeerResult, Unhealthy
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.protocol.snapshot_messages import (
     DropSnapshot,
     PauseCommits,
     ReadSnapshot,
+    ReadSnapshotRange,
     ReadSnapshotReply,
     ResumeCommits,
+    SnapshotRangeReply,
     SnapshotRequest,
 )
-from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
+from kvstore.cluster.protocol.versions import RANGE_PROTOCOL, SNAPSHOT_PROTOCOL
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, SNAPSHOT_GONE
 from kvstore.storage.ballot import NONE
+from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeQuery, key_of
 from kvstore.storage.record import Record
 
 PAUSED_STRAGGLERS_S = 0.25
@@ -45,6 +56,21 @@ REPLY_TIMEOUT_S = 15.0
 """The timeout for the members' replies to ResumeCommits and ReadSnapshot."""
 
 
+PAGE_KEYS = 4_000
+"""The maximum number of keys with values in a page that is read by digest."""
+
+
+class SnapshotEntries(Struct, frozen=True):
+    """One page of a snapshot."""
+
+    entries: list[SnapshotEntry]
+    """The keys that have a value or fencing tokens, in key order."""
+    last: bytes | None
+    """The last key that the page covers, or None if this is the final page."""
+    absent: tuple[str, ...]
+    """The names of the members that did not contribute to the page."""
+
+
 class SnapshotGone(SnapshotError):
     """Too many members have lost the snapshot, so a new snapshot must be taken."""
 
@@ -55,6 +81,7 @@ class SnapshotService:
     def __init__(self, services: NodeServices) -> None:
         self._context = services.context
         self._topology = services.topology
+        self._own_id = services.node_id
 
     async def take(self) -> Snapshot:
         """Take a snapshot of the whole cluster. Raises SnapshotError if any partition lacks a majority."""
@@ -71,19 +98,65 @@ class SnapshotService:
             self._notify(participants - resumed.keys(), DropSnapshot(name))
         return Snapshot(name, moment_ms, topology.cluster_id, max(ack.values for ack in resumed.values()))
 
-    async def page(self, name: str, after: bytes) -> tuple[ReadSnapshotReply, tuple[str, ...]]:
-        """Return the snapshot's next page of records after the key `after`, and the members that did not contribute.
+    async def page(self, name: str, after: bytes) -> SnapshotEntries:
+        """Return the snapshot's next page after the key `after`.
 
-        The records are in key order. Raises SnapshotGone or TooFewReplicas if any partition lacks a majority.
+        Raises SnapshotGone or TooFewReplicas if any partition lacks a majority.
         """
         topology = self._topology()
+        if (page := await self._page_by_digest(topology, name, after)) is not None:
+            return page
         pages: dict[int, ReadSnapshotReply] = await self._request_from_quorum(
             topology, self._capable_members(), ReadSnapshot(name, topology.epoch, after)
         )
         last = min((page.last for page in pages.values() if page.last is not None), default=None)
         keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
-        records = {key: record for key in keys if (record := _choose_record(key, pages, topology)) is not None}
-        return ReadSnapshotReply(records, last), topology.names(sorted(topology.by_node_id.keys() - pages))
+        entries = _choose_entries(keys, {node_id: page.records for node_id, page in pages.items()}, topology)
+        return SnapshotEntries(entries, last, topology.names(sorted(topology.by_node_id.keys() - pages)))
+
+    async def _page_by_digest(self, topology: Topology, name: str, after: bytes) -> SnapshotEntries | None:
+        """Return the page if all replicas that have the snapshot agree on it, and otherwise None."""
+        members = sorted(self._capable_members(), key=lambda node_id: node_id != self._own_id)
+        if not all(self._context.peer_health.supports_protocol(node_id, RANGE_PROTOCOL) for node_id in members):
+            return None
+        keys = KeyRange(b"", END_OF_KEYS).after(after)
+        query = RangeQuery(keys, PAGE_KEYS, SCAN_VALUE_BYTES_MAX, wants_rows=True, wants_fenced_keys=True)
+        records: dict[int, dict[bytes, Record]] = {}
+
+        async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
+            def is_enough(replies: dict[int, PeerResult]) -> bool:
+                return _has_all_majorities(topology, {*members} - (queries.keys() - replies.keys()))
+
+            requests = {node_id: ReadSnapshotRange(name, topology.epoch, one) for node_id, one in queries.items()}
+            replies = await broadcast(
+                self._context.transport, requests, REPLY_TIMEOUT_S, is_enough=is_enough, stragglers_s=STRAGGLERS_S
+            )
+            blocks = {}
+            for node_id, reply in replies.items():
+                if not isinstance(reply, SnapshotRangeReply):
+                    members.remove(node_id)
+                elif reply.block is not None:
+                    blocks[node_id] = reply.block
+                    records[node_id] = reply.records
+            return blocks if len(blocks) == len(queries) else None
+
+        while _has_all_majorities(topology, members) and (quorums := choose_quorums(topology, members, None)):
+            members_before = len(members)
+            records.clear()
+            if (aligned := await read_aligned(ask, quorums, query)) is None:
+                if len(members) < members_before:
+                    continue  # A member does not have the snapshot, but the others may be enough.
+                return None
+            if (block := merge_by_digest(aligned[0], quorums, keys, aligned[1])) is None:
+                return None
+            entries = [
+                SnapshotEntry(row.key, row.version, row.value, row.content_type, row.expires_at_ms)
+                for row in block.rows
+            ]
+            if block.undecided:
+                entries = sorted(entries + _choose_entries(block.undecided, records, topology), key=key_of)
+            return SnapshotEntries(entries, block.last, topology.names(sorted(topology.by_node_id.keys() - members)))
+        return None
 
     def drop(self, name: str, *, is_saved: bool) -> None:
         """Tell all members to discard a snapshot. A member that misses the request drops it after an idle timeout."""
@@ -142,12 +215,21 @@ class SnapshotService:
         return "it runs an older release without snapshots" if is_older else "it did not reply"
 
 
-def _choose_record(key: bytes, pages: dict[int, ReadSnapshotReply], topology: Topology) -> Record | None:
+def _choose_entries(
+    keys: Iterable[bytes], pages: Mapping[int, Mapping[bytes, Record]], topology: Topology
+) -> list[SnapshotEntry]:
+    """Return the entries of the keys, given the records of each member. Keys that are equal to absent are left out."""
+    records = ((key, _choose_record(key, pages, topology)) for key in keys)
+    entries = (SnapshotEntry.from_record(key, record) for key, record in records if record is not None)
+    return [entry for entry in entries if not entry.is_empty]
+
+
+def _choose_record(key: bytes, pages: Mapping[int, Mapping[bytes, Record]], topology: Topology) -> Record | None:
     """Choose a key's record as a strong read would: the record that a majority holds, or else the newest one.
 
     A newer weak write wins even if only one replica has it.
     """
-    held = {node_id: pages[node_id].records.get(key) for node_id in topology.replicas_of(key) if node_id in pages}
+    held = {node_id: pages[node_id].get(key) for node_id in topology.replicas_of(key) if node_id in pages}
     copies = list(held.values())
     if copies.count(copies[0]) == len(copies):
         return copies[0]

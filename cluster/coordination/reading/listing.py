@@ -1,12 +1,13 @@
-"""Lists keys page by page, by merging the keys that the replicas hold.
+"""Lists or counts the keys of a range, one page at a time. A page is not a snapshot.
 
-Every live node is asked for the same page of its own keys, including tombstones. The merged page ends at the smallest
-last key of any truncated page, because some node has not reported the keys after that. A key has a quorum when enough
-of its replicas have replied, whether or not they hold the key.
+A page is built from the blocks that range_reader.py returns. At the strong level, a key on whose ballot a majority
+agrees is listed as a strong read would return it. At the weak and eventual levels, the newest reported record is listed.
+A key that a block leaves undecided gets its own read at the same level: its replicas differ, a transaction has locked
+it, or its value has expired.
 
-At the strong level, a key on whose ballot a majority agrees is listed as a strong read would return it. Any other key,
-and any key whose value has expired, gets its own strong read. At the weak and eventual levels, the newest reported
-record is listed unless it has expired. A page is not a snapshot.
+The strong read of an expired value commits a tombstone, so that a node with a slower clock cannot show the value again.
+That would take too long for a large number of expired values. A page skips those, and instead makes the other nodes'
+clocks catch up with their expiry times before it is returned.
 
 Keys that begin with a NUL byte are internal (locks and votes), and no application key begins that way. A listing skips
 internal keys unless its prefix begins with NUL.
@@ -19,8 +20,10 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, ProtocolContext
-from kvstore.cluster.coordination.expiry import is_expired, needs_read_back
+from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.coordination.reading.page_builder import PageBuilder
+from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
+from kvstore.cluster.coordination.reading.range_reader import RangeReader
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
 from kvstore.cluster.model.requests import (
@@ -34,17 +37,17 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     TimedOut,
 )
-from kvstore.cluster.protocol.messages import PeerResult, Scan, ScanReply
-from kvstore.cluster.protocol.reader import shared_ballot
+from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import in_chunks
-from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import ScanEntry
-from kvstore.storage.record import is_intent
+from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeQuery, key_of, row_of
 
-AFTER_INTERNAL_KEYS = b"\0\xff"
-"""A key that sorts after all internal keys and before all application keys. Keys are UTF-8, so none contains 0xFF."""
-SCAN_SLACK = 16
-"""How many keys a scan requests beyond the page's limit, so that a few tombstones do not cost another round trip."""
+TIMEOUT_FRACTION = 0.5
+"""A page reads no further block after this fraction of its timeout. It is returned as it is, with a cursor."""
+EXPIRED_READS_MAX = 16
+"""If a page meets more undecided keys than this, it skips expired values instead of reading each of them."""
+READS_PER_BLOCK_MAX = 256
+"""A block is cut short after this many undecided keys, so that a page can end soon after its time is up."""
 STRONG_READS_AT_ONCE = 32
 """The limit on concurrent strong reads in a key listing. A listing reads a key separately if, say, its replicas differ.
 """
@@ -54,22 +57,29 @@ values even if the listing returns only keys.
 """
 
 ReadFunction = Callable[[ReadRequest], Awaitable[ReadOutcome]]
-Pages = dict[int, ScanReply]
+Failure = TimedOut | ReplicasUnavailable | NodeOverloaded
 
 
 class KeyLister:
-    """Executes list requests by scanning the replicas and merging their pages."""
+    """Executes list requests."""
 
     def __init__(
-        self, context: ProtocolContext, read: ReadFunction, topology: Callable[[], Topology], own_id: int
+        self,
+        context: ProtocolContext,
+        read: ReadFunction,
+        topology: Callable[[], Topology],
+        own_id: int,
+        announce_expiry: Callable[[int], Awaitable[None]],
     ) -> None:
+        """Create the lister. `announce_expiry(ms)` returns once the live members know that this time has passed."""
         self._context = context
         self._read = read
         self._topology = topology
-        self._own_id = own_id
+        self._ranges = RangeReader(context, own_id)
+        self._announce_expiry = announce_expiry
 
     async def page(self, request: ListRequest) -> ListOutcome:
-        """Return one page of live keys, or the reason why the page cannot be read."""
+        """Return one page of live keys or their number, or the reason why the page cannot be read."""
         deadline_s = self._context.clock.monotonic_s() + request.timeout_s
         while True:
             topology = self._topology()
@@ -79,186 +89,82 @@ class KeyLister:
                 return outcome
 
     async def _page(self, topology: Topology, request: ListRequest, deadline_s: float) -> ListOutcome:
-        targets = self._targets(topology, request)
-        if isinstance(targets, ReplicasUnavailable):
-            return targets
-        is_local_only = targets == (self._own_id,)
-        entries: list[ScanEntry] = []
-        after = _start_of(request)
-        replied = targets
+        now_s = self._context.clock.monotonic_s
+        stop_s = deadline_s - (1 - TIMEOUT_FRACTION) * request.timeout_s
+        is_strong = request.level is Level.STRONG
+        page = PageBuilder(request)
+        replied: tuple[int, ...] = ()
+        undecided = 0
+        expired_until_ms = 0
         while True:
-            pages = await self._scan(topology, targets, request, after, request.limit - len(entries), deadline_s)
-            replied = tuple(pages)
-            fewest_votes = _votes_below_quorum(topology, replied, request.needed)
-            if (
-                fewest_votes is not None and is_local_only
-            ):  # The local scan failed, for example on a corrupt record: ask all nodes.
-                is_local_only = False
-                targets = self._all_alive(topology, request)
-                if isinstance(targets, ReplicasUnavailable):
-                    return targets
-                continue
-            if fewest_votes is not None:
-                failure = TimedOut if self._context.clock.monotonic_s() >= deadline_s else ReplicasUnavailable
-                return failure(request.needed, fewest_votes, topology.names(replied))
-            keys, after = keys_of(pages)
-            merged = await self._merge(topology, request, pages, keys, deadline_s)
-            if not isinstance(merged, list):
-                return merged
-            space_left = request.limit - len(entries)
-            names = topology.names(replied)
-            if len(merged) > space_left:
-                entries += merged[:space_left]
-                return ListOk(entries, entries[-1].key, len(replied), names)
-            entries += merged
-            if after is None:
-                return ListOk(entries, None, len(replied), names)
-            if len(entries) == request.limit or (request.values and entries):
-                return ListOk(entries, after, len(replied), names)
-
-    def _targets(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | ReplicasUnavailable:
-        """Return the nodes to ask for a key listing.
-
-        This node alone is enough if the request needs one reply and this node holds every partition. Otherwise all live
-        nodes are asked.
-        """
-        peer_health = self._context.peer_health
-        suffices = request.level is not Level.STRONG and request.needed == 1 and peer_health.is_readable(self._own_id)
-        if suffices and _votes_below_quorum(topology, (self._own_id,), 1) is None:
-            return (self._own_id,)
-        return self._all_alive(topology, request)
-
-    def _all_alive(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | ReplicasUnavailable:
-        peer_health = self._context.peer_health
-        alive = tuple(member.node_id for member in topology.members if peer_health.is_readable(member.node_id))
-        fewest_votes = _votes_below_quorum(topology, alive, request.needed)
-        return (
-            alive if fewest_votes is None else ReplicasUnavailable(request.needed, fewest_votes, topology.names(alive))
-        )
-
-    async def _scan(
-        self,
-        topology: Topology,
-        targets: tuple[int, ...],
-        request: ListRequest,
-        after: bytes | None,
-        limit: int,
-        deadline_s: float,
-    ) -> Pages:
-        """Scan the target nodes, and return the page of each node that replies in time."""
-        scan = self._context.for_epoch(topology.epoch, Scan(request.prefix, after, limit + SCAN_SLACK, request.values))
-        loop = asyncio.get_running_loop()
-        waiting: set[asyncio.Future[tuple[int, PeerResult]]] = set()
-        for node_id in targets:
-            future: asyncio.Future[tuple[int, PeerResult]] = loop.create_future()
-            waiting.add(future)
-            self._context.transport.send(node_id, scan, _reply_setter(future))
-        replies = await self._collect(topology, request.needed, waiting, deadline_s)
-        return {node_id: reply for node_id, reply in sorted(replies.items()) if isinstance(reply, ScanReply)}
-
-    async def _collect(
-        self, topology: Topology, needed: int, waiting: set[asyncio.Future[tuple[int, PeerResult]]], deadline_s: float
-    ) -> dict[int, PeerResult]:
-        """Wait for the replies to a scan. Slow nodes are awaited only while the other replies lack a quorum."""
-        replies: dict[int, PeerResult] = {}
-        now_s = began_s = self._context.clock.monotonic_s()
-        while waiting and now_s < deadline_s:
-            scanned = tuple(node_id for node_id, reply in replies.items() if isinstance(reply, ScanReply))
-            if now_s - began_s >= SLOW_REPLICA_S and _votes_below_quorum(topology, scanned, needed) is None:
-                break
-            wait_s = min(SLOW_REPLICA_S, deadline_s - now_s)
-            done, waiting = await asyncio.wait(waiting, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
-            replies.update(future.result() for future in done)
-            now_s = self._context.clock.monotonic_s()
-        return replies
-
-    async def _merge(
-        self, topology: Topology, request: ListRequest, pages: Pages, keys: list[bytes], deadline_s: float
-    ) -> list[ScanEntry] | TimedOut | ReplicasUnavailable | NodeOverloaded:
-        """Merge the replicas' pages into one sorted list with the current state of each key, without deleted or expired
-        keys.
-        """
-        entries_by_node = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
-        chosen: dict[bytes, ScanEntry | None] = {}
-        needs_read: list[bytes] = []
-        for key in keys:
-            ballots = {
-                node_id: _ballot(entries_by_node[node_id].get(key))
-                for node_id in topology.replicas_of(key)
-                if node_id in entries_by_node
-            }
-            ballot: int | None = max(ballots.values(), default=NONE)
-            if request.level is Level.STRONG:
-                ballot = shared_ballot(ballots, topology.majority, topology.votes_of(key))
-                if ballot is None:
-                    needs_read.append(key)
+            query = self._with_expiry(page.next_query(), topology, is_strong, undecided > EXPIRED_READS_MAX)
+            block = await self._ranges.read(topology, query, request.needed, deadline_s, is_strong=is_strong)
+            if isinstance(block, MergedBlock):
+                undecided += len(block.undecided) - block.differing
+                skipping = self._with_expiry(query, topology, is_strong, undecided > EXPIRED_READS_MAX)
+                if skipping.dead_until_ms and not query.dead_until_ms:
                     continue
-            entry = next((entries_by_node[node_id].get(key) for node_id in ballots if ballots[node_id] == ballot), None)
-            if request.level is not Level.STRONG and not (entry and is_intent(entry.record)):
-                chosen[key] = None if entry is not None and is_expired(self._context, entry.record) else entry
-            elif entry is not None and needs_read_back(self._context, entry.record):
-                needs_read.append(key)
-            else:
-                chosen[key] = entry
-        sizes = {
-            key: max(entries[key].size for entries in entries_by_node.values() if key in entries) for key in needs_read
-        }
-        for chunk in in_chunks(needs_read, sizes, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
+                if len(block.undecided) > READS_PER_BLOCK_MAX and not query.wants_rows:
+                    page.wants_rows = True  # Only a block with rows can be cut short.
+                    continue
+            failure = (
+                await self._decide(block, query.keys, request, deadline_s) if type(block) is MergedBlock else block
+            )
+            if isinstance(failure, TimedOut) and page.can_continue:
+                break
+            if isinstance(failure, Failure):
+                return failure
+            assert isinstance(block, MergedBlock)
+            page.add(block)
+            replied = block.replied
+            expired_until_ms = max(expired_until_ms, block.expired_until_ms)
+            if page.is_finished or (now_s() >= stop_s and page.can_continue):
+                break
+        if is_strong and expired_until_ms:
+            await self._announce_expiry(expired_until_ms)
+        return ListOk(page.rows, page.cursor, len(replied), topology.names(replied), page.count)
+
+    def _with_expiry(self, query: RangeQuery, topology: Topology, is_strong: bool, skips_expired: bool) -> RangeQuery:
+        """Add the times to a query that say which values with a TTL are live, and which are skipped without a read.
+
+        A node that knows its clock to be wrong can decide neither at the strong level. Older nodes do not let their
+        clocks catch up, so while there are any, a value is skipped only once it has expired by every clock.
+        """
+        peer_health = self._context.peer_health
+        if is_strong and not peer_health.is_clock_right:
+            return replace(query, dead_until_ms=0, live_after_ms=UNLIMITED)
+        ballots = self._context.ballots
+        now_ms = ballots.now_ms()
+        if not skips_expired:
+            return replace(query, dead_until_ms=0, live_after_ms=now_ms)
+        protocols = (peer_health.protocols.get(node_id, RANGE_PROTOCOL) for node_id in topology.by_node_id)
+        margin_ms = ballots.skew_max_ms if is_strong and min(protocols) < RANGE_PROTOCOL else 0
+        return replace(query, dead_until_ms=now_ms - margin_ms, live_after_ms=now_ms)
+
+    async def _decide(
+        self, block: MergedBlock, keys: KeyRange, request: ListRequest, deadline_s: float
+    ) -> Failure | None:
+        """Read the undecided keys of a block, and add those that have a value to the block. Return any failure."""
+        if not block.undecided:
+            return None
+        undecided = sorted(block.undecided, reverse=keys.reverse)
+        if len(undecided) > READS_PER_BLOCK_MAX:
+            del undecided[READS_PER_BLOCK_MAX:]
+            block.last = undecided[-1]
+            covered = keys.through(block.last)
+            block.rows = [row for row in block.rows if row.key in covered]
+            block.count = len(block.rows)
+        for chunk in in_chunks(undecided, block.undecided, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
             outcomes = await asyncio.gather(*(self._read_one(key, request, deadline_s) for key in chunk))
             for key, outcome in zip(chunk, outcomes, strict=True):
                 if not isinstance(outcome, ReadOk):
                     return outcome
-                chosen[key] = _entry(key, outcome, request.values)
-        return [entry for key in keys if (entry := chosen[key]) is not None and not entry.tombstone]
+                if outcome.record is not None and outcome.record.value is not None:
+                    block.rows.append(row_of(ScanEntry.from_record(key, outcome.record, True), values=request.values))
+                    block.count += 1
+        block.rows.sort(key=key_of, reverse=keys.reverse)
+        return None
 
     def _read_one(self, key: bytes, request: ListRequest, deadline_s: float) -> Awaitable[ReadOutcome]:
         budget_s = max(deadline_s - self._context.clock.monotonic_s(), 0.001)
         return self._read(ReadRequest(key, request.level, request.needed, budget_s))
-
-
-def _start_of(request: ListRequest) -> bytes | None:
-    """Return the key after which the requested page starts."""
-    if request.prefix:
-        return request.after
-    return max(request.after or b"", AFTER_INTERNAL_KEYS)
-
-
-def _reply_setter(future: asyncio.Future[tuple[int, PeerResult]]) -> Callable[[int, PeerResult], None]:
-    def on_reply(node_id: int, reply: PeerResult) -> None:
-        if not future.done():
-            future.set_result((node_id, reply))
-
-    return on_reply
-
-
-def _votes_below_quorum(topology: Topology, replied: tuple[int, ...], needed: int) -> int | None:
-    """Return None if the nodes in `replied` form a quorum in every partition, and otherwise their lowest vote count."""
-    node_ids = set(replied)
-    fewest = min(
-        votes(node_ids.intersection(replicas))
-        for replicas, votes in zip(topology.replica_ids, topology.votes, strict=True)
-    )
-    return fewest if fewest < needed else None
-
-
-def keys_of(pages: Pages) -> tuple[list[bytes], bytes | None]:
-    """Merge the keys of several replicas' pages, up to the point that every page reaches.
-
-    Return the sorted keys and the key at that point. That key is None if no page was truncated.
-    """
-    ends = [page.entries[-1].key for page in pages.values() if not page.complete and page.entries]
-    end = min(ends, default=None)
-    keys = {entry.key for page in pages.values() for entry in page.entries}
-    return sorted(key for key in keys if end is None or key <= end), end
-
-
-def _ballot(entry: ScanEntry | None) -> int:
-    return entry.record.ballot if entry is not None else NONE
-
-
-def _entry(key: bytes, found: ReadOk, values: bool) -> ScanEntry | None:
-    record = found.record
-    if record is None:
-        return None
-    size = len(record.value or b"")
-    return ScanEntry(key, record if values else record.without_value(), size, record.value is None)

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.reading.listing import AFTER_INTERNAL_KEYS, keys_of
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.intents import visible_record
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.protocol.messages import PeerResult, ReadRecord, RecordReply, Scan, ScanReply, Unhealthy
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
@@ -139,7 +139,7 @@ class ReplicaInspector:
             ]
             return compare(key, partition, copies)
 
-        keys, end = keys_of(pages)
+        keys, end = _keys_of(pages)
         if len(keys) > scan.limit:
             end = keys[scan.limit - 1]
             keys = keys[: scan.limit]
@@ -164,3 +164,14 @@ def _copy(node: str, reply: PeerResult | None, entry: ScanEntry | None, now_ms: 
     if entry.tombstone:
         return ReplicaCopy(node, "deleted", entry)
     return ReplicaCopy(node, "expired" if entry.record.is_expired(now_ms) else "value", entry)
+
+
+def _keys_of(pages: dict[int, ScanReply]) -> tuple[list[bytes], bytes | None]:
+    """Merge the keys of several replicas' pages, up to the point that every page reaches.
+
+    Return the sorted keys and the key at that point. That key is None if no page was truncated.
+    """
+    ends = [page.entries[-1].key for page in pages.values() if not page.complete and page.entries]
+    end = min(ends, default=None)
+    keys = {entry.key for page in pages.values() for entry in page.entries}
+    return sorted(key for key in keys if end is None or key <= end), end

@@ -170,7 +170,7 @@ def _multi_key_routes(service: HttpService, streams: WatchStreams) -> RouteGroup
     delete_prefix = write(idempotent(prefixes.delete, 0), READ_WRITE_PREFIX, "sweep", _no_body)
     return {
         paths.LISTING: {**get(list_keys, READ_SOME, "listing"), "DELETE": delete_prefix},
-        paths.COUNT: get(prefixes.count, READ_SOME, "count"),
+        paths.COUNT: get(listing.count_keys, READ_SOME, "count"),
         paths.REPLICAS: get(replicas.list_compared, READ_SOME, "replicas"),
         f"{paths.REPLICAS}/values": get(replicas.show_values, READ_KEY, "values"),
         paths.WATCH: _get_and_head(watch),

@@ -1,8 +1,15 @@
-"""Handles GET /v1/kv, which lists keys in byte order, one page at a time."""
+"""Handles GET /v1/kv and GET /v1/count, which list or count keys one page at a time.
+
+A page ends at its limit, or when half of the request's timeout has passed. Its `next` field then says where to continue.
+"""
 
 from __future__ import annotations
 
+from msgspec import msgpack
+from msgspec.structs import replace
+
 from kvstore.api.error_mapping import expires_in_s
+from kvstore.api.list_pages import PACKED_PAGE_TYPE, PackedPage
 from kvstore.api.paths import value_fields
 from kvstore.cluster.model.requests import (
     ListOk,
@@ -11,74 +18,112 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.guard import cors_headers
-from kvstore.server.http.access.paging import Page, fetch_permitted_page
+from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import key_problem
-from kvstore.server.http.responses.receipts import format_receipt
-from kvstore.server.http.responses.response import Response, json_response
+from kvstore.server.http.responses.receipts import batch_receipt, format_receipt
+from kvstore.server.http.responses.response import NOSNIFF, Response, json_response
 from kvstore.storage.ballot import version_text
-from kvstore.storage.engine import ScanEntry
+from kvstore.storage.live_row import LiveRow
+from kvstore.storage.ranges import END_OF_KEYS, KeyRange, size_of
 from kvstore.storage.record import Record
 
 ListItem = dict[str, str | int | float]
+_PACKED_HEADERS = f"Content-Type: {PACKED_PAGE_TYPE}\r\n{NOSNIFF}Cache-Control: no-store\r\n"
 
 
 async def list_keys(context: RequestContext) -> Response:
-    """Respond with one page of the keys that start with the requested prefix."""
+    """Respond with one page of the keys in the requested range."""
     params = context.params
-    (entries, next_after), receipt = await readable_page(context, params.after.encode(), params.limit)
+    page = await readable_page(context, params.after.encode(), params.limit)
+    receipt = format_receipt(context.service.view, params.level, params.reads_needed, page.acks, page.replicas)
+    headers = f"KV-Receipt: {receipt}\r\n{cors_headers(context.request)}"
     now_ms = context.service.wall_ms()
-    page: dict[str, list[ListItem] | str] = {"keys": [_list_item(entry, params.values, now_ms) for _, entry in entries]}
-    if next_after is not None:
-        page["next"] = next_after.decode()
-    return json_response(page, headers=f"KV-Receipt: {receipt}\r\n{cors_headers(context.request)}")
+    cursor = None if page.next_after is None else page.next_after.decode()
+    if asks_for(context.request.headers, PACKED_PAGE_TYPE):
+        return Response(200, _PACKED_HEADERS + headers, msgpack.encode(PackedPage(page.entries, cursor, now_ms)))
+    items = {"keys": [_list_item(row, now_ms) for row in page.entries]}
+    return json_response(items if cursor is None else {**items, "next": cursor}, headers=headers)
 
 
-async def readable_page(context: RequestContext, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
-    """Return a page of the keys under the request's prefix that the caller may read, and its KV-Receipt header.
+async def count_keys(context: RequestContext) -> Response:
+    """Respond with the number of keys that start with the requested prefix."""
+    params = context.params
+    page = await readable_page(context, params.after.encode(), params.limit)
+    context.has_waited = (
+        context.has_waited or not params.limit
+    )  # A long count does not show that the node is overloaded.
+    continuation = {} if page.next_after is None else {"next": page.next_after.decode()}
+    receipt = batch_receipt(context.service.view, params.level)
+    return json_response({"count": page.count, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
 
+
+async def readable_page(context: RequestContext, after: bytes, limit: int) -> ListOk:
+    """Return a page of the keys in the request's range that the caller may read. With `limit` 0, only count them.
+
+    Only permitted ranges are read, so neither a common prefix nor the cursor reveals a key that the caller may not see.
     Raises Problem if the page cannot be read.
     """
     sessions.reject(context)
     service = context.service
     params = context.params
-    level = params.level
-    needed = params.reads_needed
-    receipt = ""
     timeout_s = params.timeout_s
     if params.values:
         page_bytes = min(limit * service.value_bytes_max, SCAN_VALUE_BYTES_MAX + service.value_bytes_max)
         timeout_s = await service.budget.reserve(context, page_bytes)
-
-    async def fetch(prefix: bytes, limit: int) -> Page[ScanEntry]:
-        nonlocal receipt
-        list_request = ListRequest(prefix, after or None, limit, params.values, level, needed, timeout_s)
-        outcome = await service.backend.list(list_request)
+    prefix = params.prefix.encode()
+    request = ListRequest(prefix, after or None, limit, params.values, params.level, params.reads_needed, timeout_s)
+    request = replace(request, reverse=params.reverse, delimiter=params.delimiter.encode())
+    page = ListOk([], None, 0, ())
+    for keys in _readable_ranges(context, after):
+        if rows := page.entries:
+            if len(rows) == limit or (params.values and sum(map(size_of, rows)) >= SCAN_VALUE_BYTES_MAX):
+                return replace(page, next_after=rows[-1].key)
+            # Two permitted ranges can lie in the same subtree, which is listed only once.
+            request = replace(request, after=rows[-1].key, limit=limit - len(rows))
+        outcome = await service.backend.list(replace(request, start=keys.start, end=keys.end))
         if not isinstance(outcome, ListOk):
-            raise key_problem(service.view, list_request, outcome)
-        receipt = format_receipt(service.view, level, needed, outcome.acks, outcome.replicas)
-        return [(entry.key, entry) for entry in outcome.entries], outcome.next_after
+            raise key_problem(service.view, request, outcome)
+        page = replace(outcome, entries=rows + outcome.entries, count=page.count + outcome.count)
+        if page.next_after is not None:
+            break
+    return page
 
-    readable = context.caller.permissions.permitted_ranges(Permission.READ, params.prefix.encode())
-    return await fetch_permitted_page(readable, after, limit, fetch), receipt
+
+def _readable_ranges(context: RequestContext, after: bytes) -> list[KeyRange]:
+    """Return the parts of the requested range after `after` that the caller may read, in the order of the listing.
+
+    If nothing is left, return one empty range, so that the response still has a receipt from a quorum.
+    """
+    params = context.params
+    requested = KeyRange(params.start.encode(), params.end.encode() or END_OF_KEYS, params.reverse)
+    remaining = requested.after(after) if after else requested
+    ranges = [
+        remaining.within(span.start, span.start + (b"\0" if span.is_single else END_OF_KEYS))
+        for span in context.caller.permissions.permitted_ranges(Permission.READ, params.prefix.encode())
+    ]
+    ranges = [keys for keys in ranges if not keys.is_empty] or [KeyRange(END_OF_KEYS, END_OF_KEYS)]
+    return ranges[::-1] if params.reverse else ranges
 
 
-def expires_in_field(record: Record, now_ms: int) -> dict[str, float]:
+def expires_in_field(record: Record | LiveRow, now_ms: int) -> dict[str, float]:
     """Return the JSON field `expires_in` in seconds, or an empty dictionary if the value has no TTL."""
     left_s = expires_in_s(record, now_ms)
     return {} if left_s is None else {"expires_in": left_s}
 
 
-def _list_item(entry: ScanEntry, values: bool, now_ms: int) -> ListItem:
-    record = entry.record
+def _list_item(row: LiveRow, now_ms: int) -> ListItem:
+    if not row.version:
+        return {"key": row.key.decode(), "is_prefix": True}
     item: ListItem = {
-        "key": entry.key.decode(),
-        "version": version_text(record.version),
-        "size": entry.size,
-        "content_type": record.content_type,
-        **expires_in_field(record, now_ms),
+        "key": row.key.decode(),
+        "version": version_text(row.version),
+        "size": row.size,
+        "content_type": row.content_type,
     }
-    if values and record.value is not None:
-        item |= value_fields(record.value)
+    if row.expires_at_ms:
+        item |= expires_in_field(row, now_ms)
+    if row.value is not None:
+        item |= value_fields(row.value)
     return item

@@ -1,8 +1,8 @@
-"""Handles GET /v1/count and DELETE /v1/kv, which count or delete all keys that start with a prefix.
+"""Handles DELETE /v1/kv, which deletes all keys that start with a prefix.
 
-Neither request is atomic. Each one goes through the keys page by page until it reaches the end, reaches its `limit`, or
-has used half of its timeout. The field `next` in the response then says where to continue. So no request runs for long,
-and a client can show its progress.
+The request is not atomic. It goes through the keys page by page until it reaches the end, reaches its `limit`, or has
+used half of its timeout. The field `next` in the response then says where to continue. So no request runs for long, and
+a client can show its progress.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.server.http.responses.receipts import batch_receipt
 from kvstore.server.http.responses.response import Response, json_response
 
 TIMEOUT_FRACTION = 0.5
-"""A prefix count or prefix delete starts no further page of keys after this fraction of its timeout, so that the last
+"""A prefix delete starts no further page of keys after this fraction of its timeout, so that the last
 page can finish in time.
 """
 DELETED_BYTES_MAX = 64 << 20
@@ -33,12 +33,6 @@ it, which takes time.
 """
 _Page = tuple[dict[bytes, int], bytes | None]
 """The keys of one page with the sizes of their values, and the key after which the next page starts."""
-
-
-async def count(context: RequestContext) -> Response:
-    """Count the keys that start with the requested prefix."""
-    scan = _PrefixScan(context)
-    return scan.response(count=sum([len(keys) async for keys in scan.pages()]))
 
 
 async def delete(context: RequestContext) -> Response:
@@ -116,13 +110,13 @@ class _PrefixScan:
 
     async def _read(self, after: bytes, bytes_max: int | None) -> _Page:
         context = self._context
-        (entries, next_after), _ = await readable_page(context, after, context.params.limit or LIST_LIMIT_MAX)
-        sizes = {key: entry.size for key, entry in entries}
+        page = await readable_page(context, after, context.params.limit or LIST_LIMIT_MAX)
+        sizes = {row.key: row.size for row in page.entries}
         if bytes_max is not None and sum(sizes.values()) > bytes_max:
             keys = next(in_chunks(sizes, sizes, bytes_max))
             if len(keys) < len(sizes):
                 return {key: sizes[key] for key in keys}, keys[-1]
-        return sizes, next_after
+        return sizes, page.next_after
 
     def response(self, **counts: int) -> Response:
         continuation = {} if self._after is None else {"next": self._after.decode()}

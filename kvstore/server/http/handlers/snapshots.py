@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated
@@ -12,7 +13,7 @@ from kvstore.api import validation
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotPage
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
-from kvstore.cluster.model.keys import KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS, KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
@@ -26,7 +27,7 @@ from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import NOSNIFF, Response, json_response
-from kvstore.storage.record import Record
+from kvstore.storage.ranges import key_of
 
 SMALL_BODY_BYTES_MAX = 4 * KEY_BYTES_MAX
 """The size limit of a request body that contains at most one key in base64."""
@@ -61,23 +62,19 @@ async def read(context: RequestContext) -> Response:
     cursor = await context.read_json(SMALL_BODY_BYTES_MAX, lambda body: decode_strictly(body, SnapshotPageBody))
     context.has_waited = True
     with _snapshot_errors():
-        page, absent = await context.service.backend.snapshots.page(context.name, cursor.after)
-    omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in absent]
-    if (marker := page.records.get(RESTORE_KEY)) and not RestoreMarker.decode(marker.value).is_done:
+        page = await context.service.backend.snapshots.page(context.name, cursor.after)
+    omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in page.absent]
+    internal = page.entries[: bisect_left(page.entries, AFTER_INTERNAL_KEYS, key=key_of)]
+    if any(entry.key == RESTORE_KEY and not RestoreMarker.decode(entry.value).is_done for entry in internal):
         omitted.append("the keys that an unfinished restore had not written yet")
     permitted: tuple[bytes, ...] = ()
     for right, description, prefixes in BACKED_UP_REGISTERS:
         if context.caller.permissions.allows(right, b""):
             permitted += prefixes
-        elif any(key.startswith(prefixes) for key in page.records):
+        elif any(entry.key.startswith(prefixes) for entry in internal):
             omitted.append(f"{description}, for which the access token needs `--allow {right}`")
-    entries = [
-        SnapshotEntry.from_record(key, record)
-        for key, record in page.records.items()
-        if _is_included(key, record, permitted)
-    ]
-    values = sum(item.value is not None for item in page.records.values())
-    return _page_response(context, SnapshotPage(entries, page.last, values, omitted))
+    entries = [entry for entry in internal if _is_included(entry, permitted)] + page.entries[len(internal) :]
+    return _page_response(context, SnapshotPage(entries, page.last, len(page.entries), omitted))
 
 
 def _page_response(context: RequestContext, page: SnapshotPage) -> Response:
@@ -87,14 +84,11 @@ def _page_response(context: RequestContext, page: SnapshotPage) -> Response:
     return json_response(page)
 
 
-def _is_included(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
-    """Return True if a stored key belongs in a backup.
-
-    `registers` lists the internal key prefixes the caller may read.
-    """
-    if not key.startswith(REGISTER_PREFIX):
-        return record.value is not None or record.fences is not None
-    return txn_record_of(record).has_open_intents if key.startswith(TXN_RECORD_PREFIX) else key.startswith(registers)
+def _is_included(entry: SnapshotEntry, registers: tuple[bytes, ...]) -> bool:
+    """Return True if an internal key belongs in a backup. `registers` lists the prefixes that the caller may read."""
+    if entry.key.startswith(TXN_RECORD_PREFIX):
+        return txn_record_of(entry.to_record(entry.version)).has_open_intents
+    return entry.key.startswith(registers)
 
 
 async def drop(context: RequestContext) -> Response:

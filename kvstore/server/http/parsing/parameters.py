@@ -76,6 +76,10 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     """The TTL of the written value, or 0 if the value does not expire."""
     prefix: str = ""
     after: str = ""
+    start: str = ""
+    end: str = ""
+    reverse: bool = False
+    delimiter: str = ""
     limit: int = LIST_LIMIT
     values: bool = False
     versions: bool = False
@@ -187,7 +191,9 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
         "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "timeout"), level),
         "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
-        "listing": QueryParser("a listing", (*page, "values", "consistency", "r", "timeout"), level),
+        "listing": QueryParser(
+            "a listing", (*page, "start", "end", "reverse", "delimiter", "values", "consistency", "r", "timeout"), level
+        ),
         "placement": QueryParser("a placement lookup", ("key", "versions", "timeout"), level, required="key"),
         "replicas": QueryParser("a comparison of replicas", (*page, "different", "timeout"), level),
         "values": QueryParser("a comparison of values", ("key", "timeout"), level, required="key"),
@@ -285,10 +291,13 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "ttl": parse_ttl,
     "prefix": str,
     "after": str,
+    "start": str,
+    "end": str,
+    "delimiter": str,
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
     **{
         name: partial(_boolean, name)
-        for name in ("values", "versions", "different", "details", "keep-ttl", "all", "saved", "heartbeat")
+        for name in ("values", "reverse", "versions", "different", "details", "keep-ttl", "all", "saved", "heartbeat")
     },
     **{name: partial(_integer, name) for name in ("by", "min", "max")},
     **{name: partial(_version, name) for name in ("at-least", "newer-than")},

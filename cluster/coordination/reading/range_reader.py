@@ -1,0 +1,191 @@
+"""Reads one block of a key range from a quorum of replicas. Listings, counts, prefix deletes and backups build on it.
+
+A block is first read by digest: one replica of each partition sends its rows, and just enough others for a quorum send
+only their digests. If the digests differ, or one of those replicas fails or is slow, every live node sends its rows and
+ballots, which are compared key by key. A long block whose digests differ is first cut shorter, so that only a few
+thousand keys are ever compared one by one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from os.path import commonprefix
+
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, ProtocolContext
+from kvstore.cluster.coordination.reading.range_comparison import (
+    Blocks,
+    MergedBlock,
+    Quorums,
+    choose_quorums,
+    merge_by_digest,
+    merge_by_key,
+    votes_below_quorum,
+)
+from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
+from kvstore.cluster.protocol.messages import PeerRequest, PeerResult, Scan, ScanReply
+from kvstore.cluster.protocol.range_messages import RangeReply, ReadRange
+from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
+from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery, block_of
+
+COMPARED_ROWS = 4_096
+"""The number of stored rows in a block that is compared key by key."""
+DIGEST_TIMEOUT_S = 0.4
+"""How long a block waits for the replicas that were asked for digests, before all nodes are asked."""
+AVOID_S = 5.0
+"""For this long, a node that was slow or far behind is asked for digests only if there are too few other nodes."""
+OUTVOTED_KEYS_MAX = 16
+"""A node is far behind if more keys of a block differ from the result. A few keys differ because of running writes."""
+ALIGNMENTS_MAX = 3
+"""How often replicas are asked again so that their blocks end at the same key."""
+REVERSE_UNSUPPORTED = (
+    "Reverse listing unavailable: too few of the reachable nodes run a release that supports it. Finish the upgrade"
+)
+
+Ask = Callable[[Mapping[int, RangeQuery]], Awaitable[Blocks | None]]
+"""Sends each node its query. Returns the blocks, or None unless every node has replied."""
+
+
+async def read_aligned(ask: Ask, quorums: Quorums, query: RangeQuery) -> tuple[Blocks, bytes | None] | None:
+    """Read blocks that all end at the same key from the nodes of `quorums`. Return them with that key, or else None.
+
+    Replicas with the same records usually end their blocks at the same key. Otherwise those that read further are asked
+    again for the shortest block. If the nodes hold different partitions, one node is asked first to find that key.
+    """
+    sources = {quorum[0] for quorum in quorums}
+    node_ids = list(dict.fromkeys(node_id for quorum in quorums for node_id in quorum))
+    query = replace(query, slices=len(quorums))
+    digest_query = replace(query, wants_rows=False)
+    blocks: dict[int, RangeBlock] = {}
+    last = None
+    asked = node_ids if len(quorums) == 1 else node_ids[:1]
+    for _ in range(1 + ALIGNMENTS_MAX):
+        replies = await ask({node_id: query if node_id in sources else digest_query for node_id in asked})
+        if replies is None:
+            return None
+        ends = {node_id: block.last or last for node_id, block in replies.items()}
+        shortest = query.keys.first_of(ends.values())
+        blocks = blocks if shortest == last else {}
+        blocks |= {node_id: replies[node_id] for node_id, end in ends.items() if end == shortest}
+        last = shortest
+        asked = [node_id for node_id in node_ids if node_id not in blocks]
+        if not asked:
+            return blocks, last
+        keys = query.keys if last is None else query.keys.through(last)
+        query = replace(query, keys=keys, limit=2 * query.limit, scan_max=UNLIMITED)
+        digest_query = replace(query, wants_rows=False)
+    return None
+
+
+class RangeReader:
+    """Reads blocks of key ranges for the requests that this node coordinates."""
+
+    def __init__(self, context: ProtocolContext, own_id: int) -> None:
+        self._context = context
+        self._own_id = own_id
+        self._now_s = context.clock.monotonic_s
+        self._avoided_until_s: dict[int, float] = {}
+
+    async def read(
+        self, topology: Topology, query: RangeQuery, needed: int, deadline_s: float, *, is_strong: bool
+    ) -> MergedBlock | ReplicasUnavailable | TimedOut:
+        """Return the first part of the query's range, as `needed` replicas of each partition report it."""
+        alive = self._context.peer_health.readable(topology.by_node_id)
+        if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
+            return ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
+        alive = self._in_order_of_preference(alive)
+        capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
+        if (quorums := choose_quorums(topology, capable, needed)) is not None:
+            if (merged := await self._read_by_digest(topology, query, quorums, deadline_s)) is not None:
+                return merged
+        elif query.keys.reverse:
+            return ReplicasUnavailable(needed, len(capable), topology.names(capable), REVERSE_UNSUPPORTED)
+        limit = query.limit or COMPARED_ROWS
+        query = replace(query, limit=limit, scan_max=COMPARED_ROWS, wants_rows=True, wants_ballots=True)
+        blocks = await self._read_all(topology, query, capable if query.keys.reverse else alive, needed, deadline_s)
+        if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
+            failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
+            return failure(needed, fewest_votes, topology.names(sorted(blocks)))
+        merged, outvoted = merge_by_key(blocks, topology, query.keys, is_strong=is_strong)
+        for node_id in alive:
+            if node_id not in blocks or outvoted[node_id] > min(OUTVOTED_KEYS_MAX, limit // 2):
+                self._avoided_until_s[node_id] = self._now_s() + AVOID_S
+        return merged
+
+    def _reads_ranges(self, node_id: int) -> bool:
+        return self._context.peer_health.supports_protocol(node_id, RANGE_PROTOCOL)
+
+    def _in_order_of_preference(self, node_ids: list[int]) -> list[int]:
+        """Sort the nodes so that this one is first and its successors by id follow, but avoided nodes come last."""
+        now_s = self._now_s()
+        until_s = self._avoided_until_s
+        return sorted(node_ids, key=lambda node: (until_s.get(node, now_s) > now_s, node < self._own_id, node))
+
+    async def _read_by_digest(
+        self, topology: Topology, query: RangeQuery, quorums: Quorums, deadline_s: float
+    ) -> MergedBlock | None:
+        """Return the block if the digests of the quorums agree, or None if the keys must be compared one by one."""
+
+        async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
+            requests = {node: self._context.for_epoch(topology.epoch, ReadRange(one)) for node, one in queries.items()}
+            timeout_s = min(DIGEST_TIMEOUT_S, (deadline_s - self._now_s()) / 2)
+            replies = await broadcast(self._context.transport, requests, timeout_s)
+            blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
+            return blocks if len(blocks) == len(queries) else None
+
+        while (aligned := await read_aligned(ask, quorums, query)) is not None:
+            blocks, last = aligned
+            merged = merge_by_digest(blocks, quorums, query.keys, last)
+            scanned = min(query.scan_max, *(block.scanned for block in blocks.values()))
+            if merged is not None or scanned <= 2 * COMPARED_ROWS:
+                return merged
+            # Behind a long run of dead keys, the difference is usually among the recent writes at its end.
+            is_first_cut = query.scan_max == UNLIMITED
+            query = replace(query, scan_max=scanned - 2 * COMPARED_ROWS if is_first_cut else scanned // 4)
+        return None
+
+    async def _read_all(
+        self, topology: Topology, query: RangeQuery, node_ids: list[int], needed: int, deadline_s: float
+    ) -> Blocks:
+        """Ask all given nodes for a block. Slow nodes are awaited only while the other replies lack a quorum."""
+
+        def is_enough(replies: dict[int, PeerResult]) -> bool:
+            replied = (node_id for node_id, reply in replies.items() if isinstance(reply, RangeReply | ScanReply))
+            return votes_below_quorum(topology, replied, needed) is None
+
+        requests: dict[int, PeerRequest] = {
+            node_id: self._context.for_epoch(
+                topology.epoch, ReadRange(query) if self._reads_ranges(node_id) else _as_scan(query)
+            )
+            for node_id in node_ids
+        }
+        timeout_s = deadline_s - self._now_s()
+        replies = await broadcast(
+            self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=SLOW_REPLICA_S
+        )
+        return {
+            node_id: reply.block if isinstance(reply, RangeReply) else _as_block(reply, query)
+            for node_id, reply in replies.items()
+            if isinstance(reply, RangeReply | ScanReply)
+        }
+
+
+def _as_scan(query: RangeQuery) -> Scan:
+    """Express a forward query as the Scan request that nodes without RANGE_PROTOCOL understand."""
+    start = query.keys.start
+    after = None
+    if start:  # Keys never contain 0xFF, so no key lies between `after` and `start`.
+        after = start[:-1] + bytes([start[-1] - 1, 0xFF]) if start[-1] else start[:-1]
+    return Scan(commonprefix([start, query.keys.end]), after, query.limit, query.bytes_max > 0)
+
+
+def _as_block(reply: ScanReply, query: RangeQuery) -> RangeBlock:
+    """Convert an older node's page of records to the block that a current node would have sent."""
+    entries = [entry for entry in reply.entries if entry.key in query.keys]
+    block = block_of(entries, query)
+    if block.last is None and not reply.complete and len(entries) == len(reply.entries):
+        block.last = entries[-1].key
+    return block

@@ -1,0 +1,22 @@
+"""The messages with which a node reads a block of a key range from a replica. storage/ranges.py has their contents."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from msgspec import Struct
+
+from kvstore.storage.ranges import RangeBlock, RangeQuery
+
+
+class RangeReply(Struct, frozen=True, array_like=True, gc=False, tag=110):
+    """The reply to ReadRange, with what the replica has on disk in the first part of the range."""
+
+    block: RangeBlock
+
+
+class ReadRange(Struct, frozen=True, array_like=True, gc=False, tag=110):
+    """Asks a replica for the digest of a key range, and optionally for its rows. It needs RANGE_PROTOCOL."""
+
+    reply_type: ClassVar[type] = RangeReply
+    query: RangeQuery
