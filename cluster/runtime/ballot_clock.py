@@ -77,7 +77,7 @@ class BallotClock:
     def now_ms(self) -> int:
         """Return the physical time of this clock in Unix milliseconds."""
         own_ms = self._offset_ms + int(self._clock.monotonic_s() * 1000)
-        return own_ms if own_ms > self.floor_ms else self.floor_ms  # noqa: FURB136 - faster than max()
+        return own_ms if own_ms > self.floor_ms else self.floor_ms  # This is faster than max().
 
     def catch_up(self, unix_ms: int) -> None:
         """Make the physical time at least `unix_ms`, unless that is further ahead than a right clock can be."""

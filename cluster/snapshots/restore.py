@@ -165,7 +165,9 @@ class BackupRestorer:
         # Released locks count as data too: nodes remember the fencing tokens that this cluster granted, and would keep
         # accepting them.
         for prefix, description in ((b"", "keys"), (VOTE_PREFIX, "votes"), (LOCK_PREFIX, "locks that have been used")):
-            found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_TIMEOUT_S))
+            request = ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_TIMEOUT_S)
+            while isinstance(found := await self._page(request), ListOk) and not found.entries and found.next_after:
+                request = replace(request, after=found.next_after)  # The page had time only for deleted keys.
             if not isinstance(found, ListOk):
                 raise TooFewReplicas("too few members replied to check whether the cluster is empty")
             if found.entries and not before.is_done:

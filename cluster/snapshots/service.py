@@ -4,7 +4,7 @@ All members pause their commits, and therefore all acknowledgements, until the l
 the members hold what a power failure of all nodes would have left: every acknowledged write, and no write that was sent
 later. Each member preserves that state while the snapshot is read (preimages.py).
 
-A page is read like a block of a listing: one replica sends the rows, and the others send digests. Here all replicas take
+A page is read like a block of a listing: one replica sends the rows, and the others send digests. All replicas take
 part, because a backup includes a weak write that only one of them has. If a digest differs, or a member runs an older
 release, every replica sends its records for that page.
 """
@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
+
+from msgspec import Struct
 
 from kvstore.cluster.coordination.reading.range_comparison import Blocks, choose_quorums, merge_by_digest
 from kvstore.cluster.coordination.reading.range_reader import read_aligned

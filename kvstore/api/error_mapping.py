@@ -14,6 +14,7 @@ from kvstore.api.size_limits import too_large_error
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue
 from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, ConditionKind, Conflict, InvalidFence
 from kvstore.storage.ballot import version_text
+from kvstore.storage.live_row import LiveRow
 from kvstore.storage.record import Record
 
 
@@ -119,7 +120,7 @@ def operation_error(
     return too_large_error(operation, reason)
 
 
-def expires_in_s(record: Record, now_ms: int) -> float | None:
+def expires_in_s(record: Record | LiveRow, now_ms: int) -> float | None:
     """Return the seconds until a value expires, rounded down to tenths, or None if the value has no TTL."""
     if not record.expires_at_ms:
         return None

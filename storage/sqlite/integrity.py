@@ -80,8 +80,8 @@ def header_checksums(
     if fences is not None:
         columns = (keys, *numbers, content_types, expiries_ms, fences, value_checksums, value_sizes)
         return list(map(header_checksum, *columns))
-    lengths = (map(len, keys), map(len, content_types), repeat(_ABSENT), value_sizes)
-    headers = map(_HEADER.pack, *numbers, expiries_ms, *lengths, value_checksums)
+    lengths = (map(len, keys), map(len, content_types), repeat(ABSENT), value_sizes)
+    headers = map(pack_header_numbers, *numbers, expiries_ms, *lengths, value_checksums)
     return list(map(crc32, map(b"".join, zip(headers, keys, content_types, strict=True))))
 
 

@@ -274,12 +274,13 @@ class SimulatedClient:
         keys = [f"k{number}" for number in range(options.keys)]
         operations = [self.history.begin(self.loop.time(), f"{process}/{key}", "read", key) for key in keys]
         request = ListRequest(b"k", None, 100, True, Level.STRONG, majority(self.n), options.timeout_s)
+        request = replace(request, reverse=self.random.random() < 0.3)
         outcome = await self.call(host, lambda node: node.page(request), options.timeout_s)
-        if not isinstance(outcome, ListOk):
+        if not isinstance(outcome, ListOk) or outcome.next_after is not None:
             for operation in operations:
                 self._end(operation, host, "fail", None, type(outcome).__name__)
             return
-        found = {entry.key.decode(): entry.record for entry in outcome.entries}
+        found = {entry.key.decode(): entry for entry in outcome.entries}
         for operation in operations:
             record = found.get(operation.key)
             self._end(operation, host, "ok", text_of(record.value) if record is not None else None)

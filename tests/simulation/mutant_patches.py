@@ -40,6 +40,7 @@ from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, TransactionS
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
+from kvstore.storage.ranges import digest_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.loop import WALL_START_MS
 
@@ -269,3 +270,8 @@ def txn_record_without_aborts(record: Record | None) -> TxnRecord:
 
 def random_record_key(self: TransactionService, request: TransactionRequest) -> bytes:
     return TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode()
+
+
+def digest_without_tombstones(key: bytes, ballot: int) -> tuple[int, int]:
+    """Leave dead records out of the digest of a key range, so that a tombstone looks like a key that never existed."""
+    return digest_of(key, ballot) if ballot > 0 else (0, 0)

@@ -31,7 +31,6 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
 )
-from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.snapshots.errors import SnapshotError
 from kvstore.cluster.snapshots.service import REPLY_TIMEOUT_S, Snapshot
@@ -238,10 +237,8 @@ class TransactionClient(SimulatedClient):
 
         async def read(node: ClusterNode) -> None:
             with suppress(SnapshotError):
-                page, _ = await node.snapshots.page(snapshot.name, b"")
-                entries = SnapshotIntentResolver(snapshot.moment_ms).resolve(
-                    SnapshotEntry.from_record(*item) for item in page.records.items()
-                )
+                page = await node.snapshots.page(snapshot.name, b"")
+                entries = SnapshotIntentResolver(snapshot.moment_ms).resolve(page.entries)
                 if page.last is None:
                     self.world.transactions.backups.append(
                         SavedBackup({entry.key: entry.value for entry in entries}, start, end)

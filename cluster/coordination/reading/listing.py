@@ -1,7 +1,7 @@
 """Lists or counts the keys of a range, one page at a time. A page is not a snapshot.
 
 A page is built from the blocks that range_reader.py returns. At the strong level, a key on whose ballot a majority
-agrees is listed as a strong read would return it. At the weak and eventual levels, the newest reported record is listed.
+agrees is listed as a strong read would return it. At the weak and eventual levels, the newest record is listed.
 A key that a block leaves undecided gets its own read at the same level: its replicas differ, a transaction has locked
 it, or its value has expired.
 

@@ -48,7 +48,7 @@ class PageBuilder:
         return self.cursor is not None and not self._is_cursor_ambiguous
 
     def next_query(self) -> RangeQuery:
-        """Return the query for the next block. It asks for one key too many, to find out whether the page is the last."""
+        """Return the query for the next block. It asks for one more key, to see whether the page is the last."""
         if not self.wants_rows:
             return RangeQuery(self._keys)
         limit = max(BLOCK_ROWS_MIN, self._block_rows + 1)

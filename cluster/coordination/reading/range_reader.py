@@ -8,7 +8,7 @@ thousand keys are ever compared one by one.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from os.path import commonprefix
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from kvstore.cluster.coordination.reading.range_comparison import (
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
-from kvstore.cluster.protocol.messages import PeerRequest, PeerResult, Scan, ScanReply
+from kvstore.cluster.protocol.messages import NoReply, PeerRequest, PeerResult, Scan, ScanReply
 from kvstore.cluster.protocol.range_messages import RangeReply, ReadRange
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery, block_of
@@ -110,10 +110,11 @@ class RangeReader:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
             return failure(needed, fewest_votes, topology.names(sorted(blocks)))
         merged, outvoted = merge_by_key(blocks, topology, query.keys, is_strong=is_strong)
-        for node_id in alive:
-            if node_id not in blocks or outvoted[node_id] > min(OUTVOTED_KEYS_MAX, limit // 2):
-                self._avoided_until_s[node_id] = self._now_s() + AVOID_S
+        self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
+
+    def _avoid(self, node_ids: Iterable[int]) -> None:
+        self._avoided_until_s |= dict.fromkeys(node_ids, self._now_s() + AVOID_S)
 
     def _reads_ranges(self, node_id: int) -> bool:
         return self._context.peer_health.supports_protocol(node_id, RANGE_PROTOCOL)
@@ -133,6 +134,7 @@ class RangeReader:
             requests = {node: self._context.for_epoch(topology.epoch, ReadRange(one)) for node, one in queries.items()}
             timeout_s = min(DIGEST_TIMEOUT_S, (deadline_s - self._now_s()) / 2)
             replies = await broadcast(self._context.transport, requests, timeout_s)
+            self._avoid(node_id for node_id, reply in replies.items() if isinstance(reply, NoReply))
             blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
             return blocks if len(blocks) == len(queries) else None
 
@@ -179,7 +181,7 @@ def _as_scan(query: RangeQuery) -> Scan:
     after = None
     if start:  # Keys never contain 0xFF, so no key lies between `after` and `start`.
         after = start[:-1] + bytes([start[-1] - 1, 0xFF]) if start[-1] else start[:-1]
-    return Scan(commonprefix([start, query.keys.end]), after, query.limit, query.bytes_max > 0)
+    return Scan(commonprefix([start, query.keys.end]), after, query.limit, query.bytes_max > 0)  # noqa: RUF071
 
 
 def _as_block(reply: ScanReply, query: RangeQuery) -> RangeBlock:

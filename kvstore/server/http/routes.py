@@ -23,7 +23,7 @@ from kvstore.server.http.handlers import (
 from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.kv import KeyHandlers
-from kvstore.server.http.handlers.listing import list_keys
+from kvstore.server.http.handlers.listing import count_keys, list_keys
 from kvstore.server.http.handlers.locks import Handler, with_metrics
 from kvstore.server.http.handlers.reference.document import MethodsByPath
 from kvstore.server.http.handlers.reference.handler import ReferenceHandlers
@@ -170,7 +170,7 @@ def _multi_key_routes(service: HttpService, streams: WatchStreams) -> RouteGroup
     delete_prefix = write(idempotent(prefixes.delete, 0), READ_WRITE_PREFIX, "sweep", _no_body)
     return {
         paths.LISTING: {**get(list_keys, READ_SOME, "listing"), "DELETE": delete_prefix},
-        paths.COUNT: get(listing.count_keys, READ_SOME, "count"),
+        paths.COUNT: get(count_keys, READ_SOME, "count"),
         paths.REPLICAS: get(replicas.list_compared, READ_SOME, "replicas"),
         f"{paths.REPLICAS}/values": get(replicas.show_values, READ_KEY, "values"),
         paths.WATCH: _get_and_head(watch),

@@ -61,7 +61,7 @@ class RangeScanner:
         return block
 
     def _cached_span(self, keys: KeyRange, query: RangeQuery) -> tuple[KeyRange, Piece | None]:
-        """Return the first part of `keys`, up to a boundary of a cached range, and its piece if the query may use it."""
+        """Return the first part of `keys`, up to a boundary of a cached range, and its piece if that is usable."""
         if not _is_cacheable(query) or (interval := self.cache.first_in(keys)) is None:
             return keys, None
         if keys.reverse and interval.end < keys.end:

@@ -1,6 +1,6 @@
 """Handles GET /v1/kv and GET /v1/count, which list or count keys one page at a time.
 
-A page ends at its limit, or when half of the request's timeout has passed. Its `next` field then says where to continue.
+A page ends at its limit, or when half of the request's timeout has passed. Its `next` field says where to continue.
 """
 
 from __future__ import annotations

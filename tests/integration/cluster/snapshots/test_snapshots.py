@@ -46,7 +46,7 @@ async def test_deleted_key_stays_in_a_snapshot_for_as_long_as_the_snapshot_is_re
     await cluster.put(1, b"key", None, needed=3)
     for _ in range(30):
         await asyncio.sleep(long_s / 30)
-        page, _ = await snapshots.page(name, b"")
-        assert page.records[b"key"].value == b"value"
+        page = await snapshots.page(name, b"")
+        assert [(entry.key, entry.value) for entry in page.entries] == [(b"key", b"value")]
     snapshots.drop(name, is_saved=True)
     await until(lambda: all(node.gc_participant.purged for node in cluster.nodes), long_s)

@@ -42,4 +42,4 @@ async def test_strong_listing_returns_only_values_that_a_majority_holds() -> Non
     read = await cluster.get(0, KEY)
     assert isinstance(listed, ListOk)
     assert isinstance(read, ReadOk)
-    assert [entry.record for entry in listed.entries] == [read.record]
+    assert [(row.version, row.value) for row in listed.entries] == [(read.record.version, read.record.value)]

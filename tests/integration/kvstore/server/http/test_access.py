@@ -182,6 +182,33 @@ async def test_listing_pages_reveal_only_permitted_names(secured_node: HttpNode,
     assert found == visible
 
 
+async def test_ranges_reverse_order_and_delimiters_reveal_only_permitted_keys(secured_node: HttpNode) -> None:
+    for key in ("a/x/1", "a/y/1", "a/z/1", "b/secret", "b/x/gone", "c", "c/1", "cat", "d/1"):
+        await secured_node.store(key.encode(), b"v")
+    await secured_node.request("DELETE", "/v1/kv/b/x/gone", headers=bearer(ROOT))
+    token = await create_token(secured_node, "read:a/x/", "read:a/z/", "read:b/x/", "read:c")
+    for query, expected in (
+        ("delimiter=/", ["a/", "c", "c/"]),
+        ("delimiter=/&reverse=true", ["c/", "c", "a/"]),
+        ("delimiter=/&prefix=a/", ["a/x/", "a/z/"]),
+        ("reverse=true", ["c/1", "c", "a/z/1", "a/x/1"]),
+        ("start=a/y&end=c/1", ["a/z/1", "c"]),
+        ("start=cat&reverse=true", []),
+        ("start=c&end=a", []),
+    ):
+        for limit in (1, 100):
+            found = []
+            after = ""
+            while after is not None:
+                path = f"/v1/kv?{query}&limit={limit}&after={quote(after)}"
+                page = (await secured_node.request("GET", path, headers=bearer(token))).json
+                found += page["keys"]
+                after = page.get("next")
+                assert after in (None, *expected)
+            assert [item["key"] for item in found] == expected, query
+            assert all(item.get("is_prefix", False) == item["key"].endswith("/") for item in found)
+
+
 async def test_each_batch_operation_is_authorized_and_audited(secured_node: HttpNode, tmp_path: Path) -> None:
     await secured_node.store(b"apple", b"hidden")
     token = await create_token(secured_node, "read:app", "write:app/q/", name="shop")
