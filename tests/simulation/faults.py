@@ -120,19 +120,6 @@ _TOMBSTONE_GC = replace(
     anti_entropy_interval_s=10.0,
 )
 """One replica misses deletes, and keys stay untouched for long enough that the miss shows."""
-_LISTINGS = replace(
-    DUELING_PROPOSERS,
-    keys=12,
-    reads=3.0,
-    puts=3.0,
-    deletes=3.0,
-    cas_writes=0.0,
-    listings=3.0,
-    loss=0.2,
-    duration_s=3.0,
-    anti_entropy_interval_s=10.0,
-)
-"""One replica misses the first put of a key, and a delete reaches only one of the others."""
 _STATE_LOSS = replace(
     ROUGH,
     duration_s=15.0,
@@ -570,14 +557,15 @@ MUTANTS = (
         "The digest of a key range covers its tombstones.",
         "A listing omits a key because of a delete that no majority has, and a later read returns the key.",
         lambda: [patch("kvstore.storage.ranges.digest_of", mutant_patches.digest_without_tombstones)],
-        _LISTINGS,
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.list_beside_a_partial_delete,
     ),
     Mutant(
         "digests-not-compared",
         "A listing returns the rows of one replica only if the digests of a quorum are equal.",
         "A listing shows a value that was never chosen, or one that has been replaced.",
         lambda: [patch("kvstore.storage.ranges.digest_of", lambda key, ballot: (1, 1))],
-        replace(_LISTINGS, keys=1, deletes=0.0),
+        replace(DUELING_PROPOSERS, listings=3.0),
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from kvstore.cluster.membership.steps import Join, Replace, SetReplicas
 from kvstore.cluster.membership.topology import ChangePhase, Topology
@@ -118,6 +119,29 @@ async def replace_the_only_copy(world: SimulatedWorld) -> None:
     await world.wait_until(lambda: world.machines[0].process.transport.is_alive(2), WITHIN_S, "n2 is back")
     await operator.commit(0, [Replace("n2", "n3")])
     await world.wait_until(lambda: "n2" not in world.topology.by_name, WITHIN_S, "n2 is replaced")
+
+
+async def list_beside_a_partial_delete(world: SimulatedWorld) -> None:
+    """List a key through one replica that has only its tombstone and one that never had it. Use SLOW_ANTI_ENTROPY.
+
+    The third replica still has the value, and a read through that replica follows.
+    """
+    operator = Operator(world, "operator", 0)
+    deleter, missed, holder = ((world.seed + offset) % 3 for offset in range(3))
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    world.machines[missed].kill("so that it misses the put")
+    await asyncio.sleep(WITHIN_S / 10)
+    await operator.write("put", deleter, "k0", "value")
+    world.network.isolate(deleter)
+    await operator.write("delete", deleter, "k0", None)
+    for host in (deleter, holder):
+        world.machines[host].kill("so that no delayed message spreads the delete")
+    for cut_off, step in ((holder, operator.listing), (deleter, partial(operator.read, key="k0"))):
+        world.heal()
+        await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+        world.network.isolate(cut_off)
+        await asyncio.sleep(WITHIN_S / 5)
+        await step(f"without n{cut_off}", missed)
 
 
 async def _write_initial_values(world: SimulatedWorld) -> Operator:

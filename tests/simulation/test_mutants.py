@@ -32,6 +32,8 @@ QUICK = (
     "two-commits-at-once",
     "abort-after-the-last-step",
     "abort-beside-the-last-step",
+    "digest-without-tombstones",
+    "digests-not-compared",
     "read-lock-dropped-early",
     "decision-forgotten",
     "late-prepare",

@@ -181,7 +181,7 @@ def _as_scan(query: RangeQuery) -> Scan:
     after = None
     if start:  # Keys never contain 0xFF, so no key lies between `after` and `start`.
         after = start[:-1] + bytes([start[-1] - 1, 0xFF]) if start[-1] else start[:-1]
-    return Scan(commonprefix([start, query.keys.end]), after, query.limit, query.bytes_max > 0)  # noqa: RUF071
+    return Scan(commonprefix([start, query.keys.end]) or b"", after, query.limit, query.bytes_max > 0)  # noqa: RUF071
 
 
 def _as_block(reply: ScanReply, query: RangeQuery) -> RangeBlock:
