@@ -108,6 +108,11 @@ class Entry(msgspec.Struct, frozen=True):
     """The stored bytes, or None unless the listing was called with `values=True`."""
     expires_in: float | None = None
     """The seconds from the listing until the value expires, or None if the value has no TTL."""
+    is_prefix: bool = False
+    """True if the entry stands for all keys that start with `key`, in a listing with a delimiter.
+
+    Such an entry has an empty version, an empty content type, the size 0 and no value.
+    """
 
     @property
     def text(self) -> str | None:
@@ -117,6 +122,11 @@ class Entry(msgspec.Struct, frozen=True):
             UnicodeDecodeError: The value is not valid UTF-8.
         """
         return None if self.value is None else self.value.decode()
+
+
+def common_prefix_entry(prefix: str) -> Entry:
+    """Return the entry that stands for all keys with this prefix in a listing with a delimiter."""
+    return Entry(prefix, "", 0, "", is_prefix=True)
 
 
 class ListPage(msgspec.Struct, frozen=True):

@@ -7,37 +7,69 @@ import sys
 import click
 
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.arguments import to_list_options
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_options import ignore_file_variable
 from kvstore.cli.common.key_output import entry_fields, show_receipt
 from kvstore.cli.common.key_requests import run_request
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_flag, option, reading_options
-from kvstore.cli.common.output import RowStream
+from kvstore.cli.common.output import Row, RowStream
+from kvstore.values import Entry
 
 
 @click.command("list", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY, default="")
 @option("--limit", type=click.IntRange(min=1), help="Maximum number of keys to list. [default: no limit]")
+@click.option("--start", type=KEY, help="List only this key and higher keys.")
+@click.option("--end", type=KEY, help="List only the keys below this key.")
+@click.option("--reverse", is_flag=True, help="List the keys in descending order.")
+@click.option(
+    "--delimiter", type=KEY, metavar="TEXT", help="List one level: group the keys that contain TEXT after PREFIX."
+)
 @option("--values", is_flag=True, help="Include the values.")
 @file_flag
 @reading_options
 @click.pass_obj
-def list_command(options: CliOptions, *, prefix: str, limit: int | None, values: bool) -> None:
+def list_command(
+    options: CliOptions,
+    *,
+    prefix: str,
+    limit: int | None,
+    start: str | None,
+    end: str | None,
+    reverse: bool,
+    delimiter: str | None,
+    values: bool,
+) -> None:
     """List the keys that start with PREFIX, in byte order.
 
     The keys are read page by page, so the listing is not a consistent snapshot.
     """
     ignore_file_variable(options)
-    columns = ["key", "version", "size", "content_type", "expires_in", *(["value"] if values else [])]
+    columns = [
+        "key",
+        *(["is_prefix"] if delimiter else []),
+        "version",
+        "size",
+        "content_type",
+        "expires_in",
+        *(["value"] if values else []),
+    ]
 
     async def print_pages(store: Store, call_options: CallOptions) -> None:
+        listing = to_list_options(start, end, reverse, delimiter)
         remaining = limit or sys.maxsize
         after = None
+        is_empty = True
         with RowStream("keys", columns, options.output) as rows:
             while remaining > 0:
-                page = await store.page(prefix, after, min(remaining, LIST_LIMIT_MAX), call_options, with_values=values)
-                rows.add([entry_fields(entry) for entry in page.entries])
+                page = await store.page(
+                    prefix, after, min(remaining, LIST_LIMIT_MAX), call_options, with_values=values, listing=listing
+                )
+                if page.entries or (page.next is None and is_empty):  # An empty page would repeat the table's header.
+                    rows.add([_row(entry) for entry in page.entries])
+                    is_empty = False
                 show_receipt(options, page.receipt)
                 if page.next is None:
                     return
@@ -45,3 +77,7 @@ def list_command(options: CliOptions, *, prefix: str, limit: int | None, values:
                 after = page.next
 
     run_request(options, print_pages)
+
+
+def _row(entry: Entry) -> Row:
+    return {"key": entry.key, "is_prefix": True} if entry.is_prefix else entry_fields(entry)

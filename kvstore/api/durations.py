@@ -31,3 +31,9 @@ def duration_text(seconds: float) -> str:
     """
     ms = round(seconds * 1000)
     return f"{ms}ms" if ms % 1000 and ms < 10**9 else f"{ms // 1000}s"
+
+
+def seconds_until(expires_at_ms: int, now_ms: int) -> float | None:
+    """Return the seconds until an expiry time, rounded down to tenths, or None for 0, which means no expiry."""
+    # The difference can be negative if the node that judged the value to be alive has a slower clock.
+    return max(0, expires_at_ms - now_ms) // 100 / 10 if expires_at_ms else None

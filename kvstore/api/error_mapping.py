@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from kvstore import errors
+from kvstore.api.durations import seconds_until
 from kvstore.api.size_limits import too_large_error
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue
 from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, ConditionKind, Conflict, InvalidFence
@@ -122,10 +123,7 @@ def operation_error(
 
 def expires_in_s(record: Record | LiveRow, now_ms: int) -> float | None:
     """Return the seconds until a value expires, rounded down to tenths, or None if the value has no TTL."""
-    if not record.expires_at_ms:
-        return None
-    # The difference can be negative if the node that judged the value to be alive has a slower clock.
-    return max(0, record.expires_at_ms - now_ms) // 100 / 10
+    return seconds_until(record.expires_at_ms, now_ms)
 
 
 def rfc3339(unix_ms: int) -> str:

@@ -24,6 +24,8 @@ import orjson
 from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
+from kvstore.backends.store import ListOptions
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
 from kvstore.values import Compare, Count, Fence, Fencing, MaybeVersioned, Operation, Put, TxnStep
 
@@ -84,6 +86,20 @@ def to_prefix(name: str, argument: object) -> str:
     if isinstance(argument, int | UUID | PurePath) and not isinstance(argument, bool) and argument:
         return to_text(name, str(argument))
     return to_text(name, argument or "")
+
+
+def to_list_options(start: object, end: object, reverse: object, delimiter: object) -> ListOptions:
+    """Convert the bounds, the order and the delimiter of a listing. Raise BadRequest if one of them is invalid."""
+    texts = {
+        name: "" if argument is None else to_text(name, argument)
+        for name, argument in (("start", start), ("end", end), ("delimiter", delimiter))
+    }
+    for name, text in texts.items():
+        if "\0" in text or len(text.encode()) > KEY_BYTES_MAX:
+            raise _invalid_argument(name, f"the text must be at most {KEY_BYTES_MAX:,} bytes of UTF-8 without NUL")
+    if delimiter is not None and not texts["delimiter"]:
+        raise _invalid_argument("delimiter", "the text must not be empty")
+    return ListOptions(reverse=bool(reverse), **texts)
 
 
 def to_header_text(name: str, argument: object) -> str:

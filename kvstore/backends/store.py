@@ -53,6 +53,22 @@ class CallOptions(Struct, frozen=True):
     """The key versions that the caller has seen so far, which guarantee read-your-writes and monotonic reads."""
 
 
+class ListOptions(Struct, frozen=True):
+    """The bounds, the order and the delimiter of a listing. An empty string means that the option is not set."""
+
+    start: str = ""
+    """The lowest key to list, in either order."""
+    end: str = ""
+    """The key below which all listed keys lie, in either order."""
+    reverse: bool = False
+    delimiter: str = ""
+    """The keys that contain this text after the listing's prefix are listed as their common prefixes."""
+
+
+PLAIN_LISTING = ListOptions()
+"""The options of a listing of all keys with a prefix, in ascending order."""
+
+
 class Store(Protocol):
     """The operations that the client needs from a backend.
 
@@ -117,9 +133,19 @@ class Store(Protocol):
         ...
 
     async def page(
-        self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
+        self,
+        prefix: str,
+        after: str | None,
+        limit: int,
+        options: CallOptions,
+        *,
+        with_values: bool,
+        listing: ListOptions = PLAIN_LISTING,
     ) -> values.ListPage:
-        """Return up to `limit` (1 to 1,000) keys that start with `prefix` and sort after `after`, in byte order."""
+        """Return up to `limit` (1 to 1,000) entries that start with `prefix` and follow `after` in the listing's order.
+
+        A page may be short or empty even though more pages follow. Only `next` tells whether it is the last one.
+        """
         ...
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:

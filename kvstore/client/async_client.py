@@ -10,6 +10,7 @@ import os
 import time
 import weakref
 from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -20,6 +21,7 @@ from kvstore.backends.arguments import (
     to_int,
     to_json_value,
     to_limit,
+    to_list_options,
     to_owner,
     to_prefix,
     to_seconds,
@@ -126,6 +128,10 @@ class AsyncClient(AsyncKeys):
         values: bool = False,
         after: str | None = None,
         limit: int | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        delimiter: str | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
         timeout: float | None = None,
@@ -137,8 +143,14 @@ class AsyncClient(AsyncKeys):
         Args:
             prefix: List only the keys that start with this text. By default all keys are listed.
             values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
-            after: Start after this key, for example to resume an earlier listing.
-            limit: The maximum number of keys to list. By default all matching keys are listed.
+            after: Continue after this key or common prefix, in the order of the listing, for example to resume an
+                earlier listing.
+            limit: The maximum number of entries to list. By default all matching keys are listed.
+            start: List only this key and higher keys, also if `reverse` is True.
+            end: List only the keys below this key, also if `reverse` is True.
+            reverse: If True, list the keys in descending order.
+            delimiter: List one level of a hierarchy. The keys that contain this text after `prefix` are replaced by one
+                entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
             consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
                 consistency level.
             r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
@@ -148,7 +160,7 @@ class AsyncClient(AsyncKeys):
 
         Returns:
             A cursor over the pages of the listing. Await the cursor's `next_page()` to get each page as a tuple of
-                entries, until the cursor's `is_over` is True.
+                entries, until the cursor's `is_over` is True. A page may be empty even though more pages follow.
         """
         return KeyPager(
             self._open_store,
@@ -157,6 +169,7 @@ class AsyncClient(AsyncKeys):
             to_limit(limit),
             self._call_options(consistency, timeout, r=r),
             values=values,
+            listing=to_list_options(start, end, reverse, delimiter),
         )
 
     async def list(
@@ -166,6 +179,10 @@ class AsyncClient(AsyncKeys):
         values: bool = False,
         after: str | None = None,
         limit: int | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        delimiter: str | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
         timeout: float | None = None,
@@ -177,8 +194,14 @@ class AsyncClient(AsyncKeys):
         Args:
             prefix: List only the keys that start with this text. By default all keys are listed.
             values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
-            after: Start after this key, for example to resume an earlier listing.
-            limit: The maximum number of keys to list. By default all matching keys are listed.
+            after: Continue after this key or common prefix, in the order of the listing, for example to resume an
+                earlier listing.
+            limit: The maximum number of entries to list. By default all matching keys are listed.
+            start: List only this key and higher keys, also if `reverse` is True.
+            end: List only the keys below this key, also if `reverse` is True.
+            reverse: If True, list the keys in descending order.
+            delimiter: List one level of a hierarchy. The keys that contain this text after `prefix` are replaced by one
+                entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
             consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
                 consistency level.
             r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
@@ -187,18 +210,29 @@ class AsyncClient(AsyncKeys):
                 client was created with.
 
         Yields:
-            One `Entry` per key.
+            One `Entry` per key, or per common prefix.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
         pager = self.pages(
-            prefix, values=values, after=after, limit=limit, consistency=consistency, r=r, timeout=timeout
+            prefix,
+            values=values,
+            after=after,
+            limit=limit,
+            start=start,
+            end=end,
+            reverse=reverse,
+            delimiter=delimiter,
+            consistency=consistency,
+            r=r,
+            timeout=timeout,
         )
-        while not pager.is_over:
-            for entry in await pager.next_page():
-                yield entry
+        async with aclosing(pager.read_ahead()) as pages:
+            async for page in pages:
+                for entry in page:
+                    yield entry
 
     async def count(
         self,

@@ -247,13 +247,27 @@ class Client(SyncKeys):
         values: bool = False,
         after: str | None = None,
         limit: int | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        delimiter: str | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
         timeout: float | None = None,
     ) -> Iterator[Entry]:
         """Iterate over the keys that start with a prefix, in byte order. See AsyncClient.list()."""
         pager = self._async.pages(
-            prefix, values=values, after=after, limit=limit, consistency=consistency, r=r, timeout=timeout
+            prefix,
+            values=values,
+            after=after,
+            limit=limit,
+            start=start,
+            end=end,
+            reverse=reverse,
+            delimiter=delimiter,
+            consistency=consistency,
+            r=r,
+            timeout=timeout,
         )
         while not pager.is_over:
             yield from self._run(pager.next_page)

@@ -6,6 +6,7 @@ The first watch creates the log's table. Until then, writes are not logged.
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterable
 from typing import Literal
 from zlib import crc32
 
@@ -40,6 +41,7 @@ class FileChangeLog:
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._execute = connection.execute
+        self._execute_many = connection.executemany
         self.is_enabled = self._execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone() is not None
 
     def enable(self, version: int) -> None:
@@ -50,7 +52,7 @@ class FileChangeLog:
             "CREATE TABLE changes (number INTEGER PRIMARY KEY, checksum INTEGER NOT NULL, change BLOB NOT NULL)"
         )
         self.is_enabled = True
-        self._add(FileChange(b"\0", "delete", version))
+        self.add([FileChange(b"\0", "delete", version)])
 
     def record_write(self, key: bytes, record: Record) -> None:
         """Log that `record` is about to be stored under `key`. Updates of fencing tokens alone are not logged."""
@@ -59,15 +61,17 @@ class FileChangeLog:
         row = self._execute("SELECT version, value IS NOT NULL FROM entries WHERE key = ?", (key,)).fetchone()
         version, had_value = row or (1, False)
         if record.value is None and had_value and record.version == version:
-            self._add(FileChange(key, "expire", version))
+            self.add([FileChange(key, "expire", version)])
         elif record.version != version:
             value = record.value if len(record.value or b"") <= VALUE_BYTES_MAX else None
-            self._add(FileChange(key, "delete" if record.value is None else "put", record.version, value))
+            self.add([FileChange(key, "delete" if record.value is None else "put", record.version, value)])
 
-    def _add(self, change: FileChange) -> None:
-        encoded = msgpack.encode(change)
-        self._execute("INSERT INTO changes (checksum, change) VALUES (?, ?)", (crc32(encoded), encoded))
-        self._execute("DELETE FROM changes WHERE number <= last_insert_rowid() - ?", (CHANGES_KEPT,))
+    def add(self, changes: Iterable[FileChange]) -> None:
+        """Append changes to the log, which must be enabled, and drop its oldest entries."""
+        rows = [(crc32(encoded), encoded) for encoded in map(msgpack.encode, changes)]
+        if rows:
+            self._execute_many("INSERT INTO changes (checksum, change) VALUES (?, ?)", rows)
+            self._execute("DELETE FROM changes WHERE number <= last_insert_rowid() - ?", (CHANGES_KEPT,))
 
     def last(self) -> ChangeCursor:
         """Return the position of the newest entry in the change log."""

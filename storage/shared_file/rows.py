@@ -12,7 +12,16 @@ from zlib import crc32
 from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.shared_file.errors import EntryCorrupt
-from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, record_row, state_of
+from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, record_row, state_of
+
+VERSION = 3
+"""The index of the version in a row of the entries table."""
+CONTENT_TYPE = 5
+"""The index of the encoded content type in a row of the entries table."""
+EXPIRES_AT = 6
+"""The index of the expiry time in a row of the entries table."""
+FENCES = 7
+"""The index of the fencing tokens in a row of the entries table."""
 
 _LENGTHS = Struct("<3q")
 _NUMBER = Struct("<q")
@@ -24,14 +33,6 @@ class RegisterRow(NamedTuple):
 
     value: bytes | None = None
     metadata: bytes | None = None
-
-
-class ListedEntry(NamedTuple):
-    """One key in a listing of the file backend. Its record contains the value only if the listing requested values."""
-
-    key: bytes
-    record: Record
-    size: int
 
 
 def entry_row(key: bytes, record: Record) -> SqlRow:
@@ -58,9 +59,11 @@ def decode_entry_row(row: SqlRow) -> Record:
     return Record(record.ballot, record.version, False, b"", record.content_type, record.expires_at_ms, record.fences)
 
 
-def decode_listed_entry(row: SqlRow) -> ListedEntry:
-    """Decode one row of a listing into its key, record and value size. Raises EntryCorrupt."""
-    return ListedEntry(row[0], decode_entry_row(row), row[SIZE])
+def verified_row(row: SqlRow) -> SqlRow:
+    """Return a row of the entries table after verifying its checksums. Raises EntryCorrupt."""
+    if (corruption := find_row_corruption(row)) is not None:
+        raise EntryCorrupt(f"the record of key {format_key(row[0])} {corruption}")
+    return row
 
 
 def register_row(key: bytes, register: RegisterRow) -> SqlRow:

@@ -86,6 +86,14 @@ PUT_ENTRY = upsert("entries", ("key", *_WRITTEN), _WRITTEN)
 DROP_ENTRY = "DELETE FROM entries WHERE key = ?"
 EXPIRED = """SELECT key FROM entries INDEXED BY entries_that_expire
     WHERE expires_at_ms > 0 AND expires_at_ms <= ? ORDER BY expires_at_ms LIMIT ?"""
+_LIVE_IN_RANGE = "key >= ? AND key < ? AND length(value) IS NOT NULL"
+"""Selects the keys of a range that are not deleted. With length(), SQLite does not read the values."""
+ANY_ENTRY = f"SELECT 1 FROM entries WHERE {_LIVE_IN_RANGE} LIMIT 1"
+COUNT_ENTRIES = f"""SELECT count(*), coalesce(sum(expires_at_ms BETWEEN 1 AND ?), 0), coalesce(max(key), x'')
+    FROM (SELECT key, expires_at_ms FROM entries WHERE {_LIVE_IN_RANGE} ORDER BY key LIMIT ?)"""
+DROP_UNFENCED = "DELETE FROM entries WHERE key BETWEEN ? AND ? AND fences IS NULL"
+DROP_EXPIRED_UNFENCED = f"{DROP_UNFENCED} AND +expires_at_ms BETWEEN 1 AND ?"
+"""The plus sign keeps SQLite from using the index of expiry times, which would visit keys outside the range."""
 
 SELECT_REGISTER = "SELECT key, checksum, beside, value FROM registers WHERE key = ?"
 PUT_REGISTER = upsert("registers", ("key", "checksum", "beside", "value"), ("checksum", "beside", "value"))
@@ -102,8 +110,7 @@ def is_shared_file(header: bytes) -> bool:
     return header.startswith(b"SQLite format 3") and int.from_bytes(header[68:72]) == APPLICATION_ID
 
 
-def scan_entries(values: bool, bounded: bool) -> str:
-    """Return SQL that lists non-deleted entries in key order. Parameters: first key, end key (if `bounded`), limit."""
+def scan_entries(values: bool, reverse: bool) -> str:
+    """Return SQL that lists non-deleted entries in key order. Its parameters are the first key and the end key."""
     columns = _HEADER + (", value" if values else "")
-    bound = " AND key < ?" if bounded else ""
-    return f"SELECT {columns} FROM entries WHERE key >= ?{bound} AND value IS NOT NULL ORDER BY key LIMIT ?"
+    return f"SELECT {columns} FROM entries WHERE {_LIVE_IN_RANGE} ORDER BY key{' DESC' if reverse else ''}"

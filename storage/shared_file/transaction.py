@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
 from functools import cached_property
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, NODE_ID_BITS
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
-from kvstore.storage.shared_file.changes import FileChangeLog
+from kvstore.storage.shared_file.changes import FileChange, FileChangeLog
 from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.rows import (
-    ListedEntry,
+    EXPIRES_AT,
+    FENCES,
+    VERSION,
     RegisterRow,
     decode_entry_row,
-    decode_listed_entry,
     decode_register_row,
     entry_row,
     file_checksum,
     register_row,
+    verified_row,
 )
+from kvstore.storage.sqlite.rows import SqlRow
 
 T = TypeVar("T")
 
@@ -53,31 +59,27 @@ class ReadTransaction:
         row = self._connection.execute(schema.SELECT_HEADER, (key,)).fetchone()
         return None if row is None else decode_entry_row(row)
 
-    def scan(
-        self, first: bytes, bound: bytes | None, limit: int, values: bool, value_bytes_max: int
-    ) -> tuple[list[ListedEntry], bool]:
-        """Return the non-deleted entries with keys in [first, bound) in byte order, and whether the list is complete.
+    def rows(self, first: bytes, end: bytes, *, values: bool = False, reverse: bool = False) -> Generator[SqlRow]:
+        """Yield the rows of the non-deleted keys in [first, end), in byte order or in reverse.
 
-        The list has at most `limit` entries. If `values` is True, it also ends with the entry that reaches
-        `value_bytes_max` bytes of values. A corrupt row is never returned or skipped: it raises EntryCorrupt.
+        A corrupt row is never returned or skipped: it raises EntryCorrupt. Close the generator before the transaction
+        ends, because an unfinished statement would keep the transaction open.
         """
-        found: list[ListedEntry] = []
-        size = 0
-        for row in self._rows(first, bound, limit + 1, values):
-            if len(found) == limit or (values and size >= value_bytes_max):
-                return found, False
-            found.append(decode_listed_entry(row))
-            size += found[-1].size
-        return found, True
+        with closing(self._connection.execute(schema.scan_entries(values, reverse), (first, end))) as cursor:
+            yield from map(verified_row, cursor)
 
-    def _rows(self, first: bytes, bound: bytes | None, limit: int, values: bool) -> Iterator[tuple[object, ...]]:
-        sql = schema.scan_entries(values, bound is not None)
-        parameters = (first, limit) if bound is None else (first, bound, limit)
-        cursor = self._connection.execute(sql, parameters)
-        try:
-            yield from cursor
-        finally:
-            cursor.close()  # An unfinished statement would prevent the transaction from ending.
+    def has_keys(self, first: bytes, end: bytes) -> bool:
+        """Return True if [first, end) contains a key that is not deleted. The key may have expired."""
+        return self._connection.execute(schema.ANY_ENTRY, (first, end)).fetchone() is not None
+
+    def count(self, first: bytes, end: bytes, limit: int, now_ms: int) -> tuple[int, int, bytes]:
+        """Count up to `limit` non-deleted keys in [first, end), without verifying their rows.
+
+        Return the number of keys, how many of them have expired at `now_ms`, and the last of them.
+        """
+        count, expired, last = self._connection.execute(schema.COUNT_ENTRIES, (now_ms, first, end, limit)).fetchone()
+        self.header(last)  # The caller continues after this key, so its row must be intact.
+        return count, expired, last
 
     def expired(self, now_ms: int, limit: int) -> list[bytes]:
         """Return up to `limit` keys whose TTL has run out at `now_ms`, earliest expiry first."""
@@ -136,6 +138,33 @@ class WriteTransaction(ReadTransaction):
             self._connection.execute(schema.DROP_ENTRY, (key,))
         else:
             self._connection.execute(schema.PUT_ENTRY, entry_row(key, record))
+
+    def delete_rows(self, rows: Sequence[SqlRow], now_ms: int, *, only_expired: bool) -> None:
+        """Delete the values of consecutive rows that rows() has returned. Fencing tokens are kept.
+
+        With `only_expired`, the rows must be those of one range that have expired at `now_ms`.
+        """
+        if not rows:
+            return
+        self.is_dirty = True
+
+        def deletion(row: SqlRow) -> FileChange:
+            if 0 < row[EXPIRES_AT] <= now_ms:
+                return FileChange(row[0], "expire", row[VERSION])
+            return FileChange(row[0], "delete", self.next_version(now_ms))
+
+        if self.changes.is_enabled:
+            self.changes.add([deletion(row) for row in rows if row[FENCES] is None])
+        for row in rows:
+            if row[FENCES] is not None:
+                version = deletion(row).version
+                self.put(row[0], replace(decode_entry_row(row).as_tombstone(), ballot=version, version=version))
+        bounds = sorted([rows[0][0], rows[-1][0]])
+        if only_expired:
+            self._connection.execute(schema.DROP_EXPIRED_UNFENCED, (*bounds, now_ms))
+        else:
+            self.next_version(now_ms)
+            self._connection.execute(schema.DROP_UNFENCED, bounds)
 
     def put_register(self, key: bytes, register: RegisterRow) -> None:
         """Create or replace the internal record with this key, such as the state of a lock."""

@@ -71,6 +71,8 @@ class Request(Struct, frozen=True):
 
     That node is the key's primary, which also stores the transaction's commit status.
     """
+    is_open_ended: bool = False
+    """Whether the node works on the request for up to half of its timeout, and then says where to continue."""
 
     @property
     def is_read(self) -> bool:

@@ -29,7 +29,7 @@ from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_k
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
-from kvstore.backends.store import CALLER, TIMEOUT_S, BatchResults, CallOptions, PageCount
+from kvstore.backends.store import CALLER, PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
 
 LOCKS_PAGE_SIZE = "1000"
@@ -42,6 +42,8 @@ class HttpStore:
     can_start_on_calling_thread = True
     """Once the store is open, a key operation may start outside the event loop (see kvstore/client/calling_thread.py).
     """
+    can_prefetch_pages = True
+    """A listing may request its next page early, because cancelling is cheap (see kvstore/client/listing.py)."""
 
     def __init__(
         self,
@@ -187,7 +189,7 @@ class HttpStore:
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with this prefix. Return the count and the key after which to continue."""
-        request = Request("GET", COUNT, query_of(options, prefix=prefix or None, after=after, limit=LIST_LIMIT_MAX))
+        request = Request("GET", COUNT, query_of(options, prefix=prefix or None, after=after), is_open_ended=True)
         return await self._send(request, options.timeout_s, partial(responses.page_count_of, "count"))
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
@@ -195,22 +197,36 @@ class HttpStore:
 
         The request is retried only if it has an idempotency key. Otherwise a delayed attempt could delete keys that
         were written after the call returned.
+
+        The node decides where the page ends, unless the caller has given an idempotency key. A repeated call must then
+        send the same requests, even if the first call was made by an older client.
         """
-        query = query_of(
-            options, prefix=prefix or None, all=None if prefix else "true", after=after, limit=LIST_LIMIT_MAX
-        )
+        limit = None if options.idempotency_key is None else LIST_LIMIT_MAX
+        query = query_of(options, prefix=prefix or None, all=None if prefix else "true", after=after, limit=limit)
         return await self._send_non_atomic(
-            Request("DELETE", LISTING, query), options, partial(responses.page_count_of, "deleted")
+            Request("DELETE", LISTING, query, is_open_ended=limit is None),
+            options,
+            partial(responses.page_count_of, "deleted"),
         )
 
     async def page(
-        self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
+        self,
+        prefix: str,
+        after: str | None,
+        limit: int,
+        options: CallOptions,
+        *,
+        with_values: bool,
+        listing: ListOptions = PLAIN_LISTING,
     ) -> values.ListPage:
         """Return one page of the keys with this prefix."""
+        from kvstore.backends.cluster import listing as node_listing  # noqa: PLC0415 - for a fast CLI start
+
         query = query_of(
             options, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit
         )
-        return await self._send(Request("GET", LISTING, query), options.timeout_s, responses.page_of)
+        timeout_s = self.timeout_s if options.timeout_s is None else options.timeout_s
+        return await node_listing.fetch_page(self._nodes, query, listing, timeout_s)
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes of the keys with this prefix, and switch to another node if the stream breaks."""

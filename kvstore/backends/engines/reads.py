@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -13,11 +14,13 @@ from kvstore.backends.engines import expiry, layout
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Engine, Found
 from kvstore.backends.engines.layout import METADATA, RESERVED
+from kvstore.backends.engines.reverse_scan import start_of_last_keys
+from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import NotAllowed, OutcomeUnknown
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
-from kvstore.values import Entry, ListPage
+from kvstore.values import Entry, ListPage, common_prefix_entry
 
 FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
 """The number of keys that the first range read of a listing page requests. They fit even if all values are huge."""
@@ -26,7 +29,8 @@ SCAN_KEYS_MAX = 256
 
 Large values may follow small ones, and the engine holds its whole response in memory.
 """
-
+Span = tuple[bytes, bytes]
+"""The inclusive start and the exclusive end of a range of keys."""
 
 log = logging.getLogger("kvstore.client")
 
@@ -50,12 +54,14 @@ async def build_records(
     }
 
 
-async def scan_all(engine: Engine, first: bytes, end: bytes, *, is_strong: bool = True, at: int = 0) -> Found:
+async def scan_all(
+    engine: Engine, first: bytes, end: bytes, *, is_strong: bool = True, at: int = 0, scan_limit: int = LIST_LIMIT_MAX
+) -> Found:
     """Read all keys from `first` (inclusive) to `end` (exclusive) at one revision, in as many scans as necessary."""
     cells: list[Cell] = []
     while True:
-        found = await engine.scan(first, end, LIST_LIMIT_MAX, is_strong=is_strong, at=at)
-        cells = cells + found.cells
+        found = await engine.scan(first, end, scan_limit, is_strong=is_strong, at=at)
+        cells += found.cells
         at = found.revision
         if found.next is None:
             return Found(cells, at)
@@ -63,30 +69,26 @@ async def scan_all(engine: Engine, first: bytes, end: bytes, *, is_strong: bool 
 
 
 class PageScanner:
-    """Reads one page of the keys with a prefix from an engine, and skips reserved and expired keys."""
+    """Reads one page of a listing from an engine, and skips reserved and expired keys."""
 
-    def __init__(self, call: EngineCall, level: Level, prefix: bytes, after: bytes | None) -> None:
+    def __init__(self, call: EngineCall, level: Level, cursor: ListCursor) -> None:
         self._call = call
         self._level = level
         self._is_strong = level is Level.STRONG
-        first, end = layout.key_range(prefix)
-        first = max(first, (after or b"") + b"\0")
-        (reserved, after_reserved) = layout.key_range(RESERVED)
-        self._ranges = [
-            (low, high) for low, high in ((first, min(end, reserved)), (max(first, after_reserved), end)) if low < high
-        ]
-        """The key ranges that remain to be scanned, before and after the reserved prefix."""
+        self._cursor = cursor
         self._scan_keys_max = SCAN_KEYS_MAX
-        self._last_key: str | None = None
-        """The last key that was scanned, which may have expired. The next page starts after this key."""
+        self._last_subtree = b""
+        self._near_ends: list[bytes] = []
+        """The keys at which the scans after a skipped subtree end, in descending order. See _skip_subtree()."""
 
     async def keys(self) -> tuple[list[str], str | None]:
-        """Return the keys of the page without their values, and the `after` argument for the next page."""
+        """Return the keys of an ascending page without their values, and the `after` argument for the next page."""
         keys: list[str] = []
-        while self._ranges and len(keys) < LIST_LIMIT_MAX and not self._should_stop:
-            found, metadata_cells = await self._call.retry(self._scan_keys, LIST_LIMIT_MAX - len(keys))
-            keys += [cell.key.decode() for cell in self._advance(found, metadata_cells)]
-        return keys, self._last_key if self._ranges else None
+        while len(keys) < LIST_LIMIT_MAX and (span := self._next_span()):
+            limit = LIST_LIMIT_MAX - len(keys)
+            found, metadata_cells = await self._call.retry(self._scan_keys, span, limit)
+            keys += [cell.key.decode() for cell in self._advance(span, found, metadata_cells, limit)]
+        return keys, self._next_after()
 
     async def page(self, limit: int, with_values: bool) -> ListPage:
         """Return the entries of the page. The page ends early once it has used half of the call's timeout.
@@ -95,37 +97,86 @@ class PageScanner:
         """
         entries: list[Entry] = []
         call = self._call
+        cursor = self._cursor
         keys_that_fit = FIRST_SCAN_KEYS
+        scanned = 0
         size = 1
-        while self._ranges and (scan_limit := min(keys_that_fit, limit - len(entries))) > 0 and not self._should_stop:
-            found, metadata_cells = await call.retry(self._scan_with_metadata, scan_limit)
-            records = await build_records(call, self._advance(found, metadata_cells), metadata_cells)
-            now_ms = call.now_ms()
-            entries += [_entry(key, record, with_values, now_ms) for key, record in records.items()]
-            size += sum(len(record.value or b"") for record in records.values())
-            keys_that_fit = (BATCH_BYTES_MAX - size) * len(entries) // size if entries else keys_that_fit
-        return ListPage(tuple(entries), self._last_key if self._ranges else None, call.receipt(self._level))
+        while len(entries) < limit and keys_that_fit > 0 and (span := self._next_span()):
+            wanted = limit - len(entries)
+            # A page that has already skipped many keys reads ahead as many, because it will probably skip more.
+            scan_limit = min(keys_that_fit, max(wanted, scanned - len(entries)), self._scan_keys_max)
+            if cursor.is_reverse:
+                if (start := await start_of_last_keys(self._probe, *span, scan_limit)) is None:
+                    cursor.pass_range(*span)
+                    continue
+                span = start, span[1]
+            found, metadata_cells = await call.retry(self._scan_with_metadata, span, scan_limit)
+            cells = self._advance(span, found, metadata_cells, wanted)
+            entries += await self._entries(cells, metadata_cells, with_values)
+            scanned += len(found.cells)
+            size += sum(len(cell.value) for cell in found.cells)
+            keys_that_fit = (BATCH_BYTES_MAX - size) * scanned // size if scanned else keys_that_fit
+            if cursor.after is None:  # The page cannot end before it can say where to continue.
+                keys_that_fit = max(keys_that_fit, 1)
+        return ListPage(tuple(entries), self._next_after(), call.receipt(self._level))
 
-    @property
-    def _should_stop(self) -> bool:
-        """True if the scan has made progress and used half of the call's timeout. The page then ends, even if empty."""
-        return self._last_key is not None and self._call.remaining_s < self._call.timeout_s / 2
+    async def _entries(
+        self, cells: Sequence[Cell], metadata_cells: Mapping[bytes, Cell], with_values: bool
+    ) -> list[Entry]:
+        """Convert the listed cells to entries. A cell in a subtree stands for its common prefix."""
+        subtrees = {cell.key: common for cell in cells if (common := self._cursor.common_prefix(cell.key))}
+        records = await build_records(self._call, [cell for cell in cells if cell.key not in subtrees], metadata_cells)
+        now_ms = self._call.now_ms()
+        return [
+            common_prefix_entry(subtrees[key].decode())
+            if key in subtrees
+            else _entry(key, records[key], with_values, now_ms)
+            for key, _, _, _ in cells
+        ]
 
-    async def _scan(self, limit: int, *, with_values: bool) -> Found:
-        return await self._call.engine.scan(*self._ranges[0], limit, is_strong=self._is_strong, with_values=with_values)
+    def _next_span(self) -> Span | None:
+        """Return the range to scan next, or None at the end of the listing or after half of the call's timeout."""
+        cursor = self._cursor
+        if cursor.after is not None and self._call.remaining_s < self._call.timeout_s / 2:
+            return None
+        if not (spans := self._remaining_spans()):
+            return None
+        first, end = spans[-1 if cursor.is_reverse else 0]
+        while self._near_ends and self._near_ends[-1] <= first:
+            self._near_ends.pop()
+        return first, min([end, *self._near_ends[-1:]])
 
-    async def _scan_keys(self, limit: int) -> tuple[Found, dict[bytes, Cell]]:
+    def _remaining_spans(self) -> list[Span]:
+        """Return the key ranges that remain to be scanned, before and after the reserved prefix."""
+        cursor = self._cursor
+        reserved, after_reserved = layout.key_range(RESERVED)
+        spans = (cursor.first, min(cursor.end, reserved)), (max(cursor.first, after_reserved), cursor.end)
+        return [(first, end) for first, end in spans if first < end]
+
+    def _next_after(self) -> str | None:
+        return self._cursor.next if self._remaining_spans() else None
+
+    async def _probe(self, first: bytes, end: bytes, limit: int) -> Found:
+        call = self._call
+        return await call.retry(call.engine.scan, first, end, limit, is_strong=self._is_strong, with_values=False)
+
+    async def _scan_keys(self, span: Span, limit: int) -> tuple[Found, dict[bytes, Cell]]:
         """Scan keys without their values, and read metadata only for keys that have a lease and so can expire."""
-        found = await self._scan(limit, with_values=False)
+        found = await self._call.engine.scan(*span, limit, is_strong=self._is_strong, with_values=False)
         try:
             return found, await self._read_metadata([cell for cell in found.cells if cell.lease], found.revision)
         except NotAllowed:  # A user who may not read metadata can still count keys.
             return found, {}
 
-    async def _scan_with_metadata(self, limit: int) -> tuple[Found, dict[bytes, Cell]]:
+    async def _scan_with_metadata(self, span: Span, limit: int) -> tuple[Found, dict[bytes, Cell]]:
+        """Scan keys with their values and metadata. In reverse, scan the whole span, which has about `limit` keys."""
+        engine = self._call.engine
         limit = min(limit, self._scan_keys_max)
         try:
-            found = await self._scan(limit, with_values=True)
+            if self._cursor.is_reverse:
+                found = await scan_all(engine, *span, is_strong=self._is_strong, scan_limit=limit)
+            else:
+                found = await engine.scan(*span, limit, is_strong=self._is_strong, with_values=True)
         except (asyncio.CancelledError, OutcomeUnknown):  # The response may be too large to arrive in time.
             self._scan_keys_max = max(1, limit // FIRST_SCAN_KEYS)
             raise
@@ -140,9 +191,12 @@ class PageScanner:
         metadata_cells = await scan_all(self._call.engine, first, end, is_strong=False, at=revision)
         return {metadata.key: metadata for metadata in metadata_cells.cells}
 
-    def _advance(self, found: Found, metadata_cells: Mapping[bytes, Cell]) -> list[Cell]:
-        """Advance past the scanned keys, and return those that are valid and have not expired."""
-        self._ranges[:1] = [] if found.next is None else [(found.next, self._ranges[0][1])]
+    def _advance(self, span: Span, found: Found, metadata_cells: Mapping[bytes, Cell], limit: int) -> list[Cell]:
+        """Move past the scanned keys, and return up to `limit` of them that are valid and have not expired.
+
+        Only the first such key of each subtree is returned.
+        """
+        cursor = self._cursor
         visible = [cell for cell in found.cells if layout.is_visible(cell.key)]
         if skipped := len(found.cells) - len(visible):
             log.warning(
@@ -150,10 +204,37 @@ class PageScanner:
                 skipped,
                 self._call.name,
             )
-        if visible:
-            self._last_key = visible[-1].key.decode()
         now_ms = self._call.now_ms()
-        return [cell for cell in visible if not expiry.is_expired(cell, metadata_cells, now_ms)]
+        listed: list[Cell] = []
+        subtree = None
+        for cell in reversed(visible) if cursor.is_reverse else visible:
+            if not cursor.first <= cell.key < cursor.end:  # The key is in a subtree that was just listed.
+                continue
+            if len(listed) == limit:
+                return listed
+            if expiry.is_expired(cell, metadata_cells, now_ms):
+                cursor.pass_expired(cell.key)
+                continue
+            listed.append(cell)
+            subtree = cursor.common_prefix(cell.key)
+            cursor.pass_item(subtree or cell.key)
+        scanned_end = found.next or span[1]
+        if subtree is not None and (cursor.end < span[0] if cursor.is_reverse else cursor.first > scanned_end):
+            self._skip_subtree(subtree)
+        cursor.pass_range(span[0], scanned_end)
+        return listed
+
+    def _skip_subtree(self, subtree: bytes) -> None:
+        """Keep the scans small after a subtree that is larger than one scan, because more such subtrees may follow.
+
+        etcd walks all keys of a requested range, whatever the limit. The next scans therefore cover only the keys that
+        share as long a prefix with this subtree as the previous subtree did, and then ever shorter prefixes.
+        """
+        self._scan_keys_max = min(self._scan_keys_max, FIRST_SCAN_KEYS)
+        if not self._cursor.is_reverse:
+            depth = len(os.path.commonprefix([self._last_subtree, subtree]))  # noqa: RUF071 - keys, not paths
+            self._near_ends = [end_of_subtree(subtree[: max(depth - shorter, 0)]) for shorter in (4, 2, 1, 0)]
+            self._last_subtree = subtree
 
 
 def _entry(key: bytes, record: Record, with_value: bool, now_ms: int) -> Entry:

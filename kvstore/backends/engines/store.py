@@ -32,9 +32,10 @@ from kvstore.backends.engines.reads import PageScanner
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, with_commit_version
 from kvstore.backends.events import EventBatch
+from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
-from kvstore.backends.store import BatchResults, CallOptions, PageCount
+from kvstore.backends.store import PLAIN_LISTING, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.consistency import Level
@@ -109,14 +110,23 @@ class EngineStore(LocalStore):
         return await version_filter.apply(found, lambda: self._current_revision(options))
 
     async def page(
-        self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
+        self,
+        prefix: str,
+        after: str | None,
+        limit: int,
+        options: CallOptions,
+        *,
+        with_values: bool,
+        listing: ListOptions = PLAIN_LISTING,
     ) -> values.ListPage:
         """Return one page of the keys with a prefix."""
-        return await self._scanner(prefix, after, options).page(validation.limit(limit), with_values)
+        return await self._scanner(ListCursor(prefix, after, listing), options).page(
+            validation.limit(limit), with_values
+        )
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with a prefix, without fetching their values."""
-        keys, next_after = await self._scanner(prefix, after, options).keys()
+        keys, next_after = await self._scanner(ListCursor(prefix, after), options).keys()
         return len(keys), next_after
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
@@ -129,7 +139,7 @@ class EngineStore(LocalStore):
         if record.has_caller_key and (found := await call.read_cell(record.key)):
             deleted, next_after = record.results(found)
             return deleted, next_after
-        keys, next_after = await PageScanner(call, Level.STRONG, *bounds).keys()
+        keys, next_after = await PageScanner(call, Level.STRONG, ListCursor(prefix, after)).keys()
         deletes = [local_ops.validate_operation(values.Delete(key), level) for key in keys]
         results = await EngineBatch(call, self._leases, deletes, level, None, self._idempotent).run()
         if (deleted := sum(isinstance(result, values.Written) for result in results)) < len(keys):
@@ -212,9 +222,9 @@ class EngineStore(LocalStore):
         call = self._call(options.timeout_s, is_read=True)
         return (await call.retry(call.engine.read, [layout.DELETED])).revision
 
-    def _scanner(self, prefix: str, after: str | None, options: CallOptions) -> PageScanner:
+    def _scanner(self, cursor: ListCursor, options: CallOptions) -> PageScanner:
         call = self._call(options.timeout_s, is_read=True)
-        return PageScanner(call, self._consistency_level(options), *local_ops.validate_page_bounds(prefix, after))
+        return PageScanner(call, self._consistency_level(options), cursor)
 
     async def _check_supported(self, call: EngineCall, operation: ValidatedOp) -> None:
         """Raise Unsupported if the operation names a reserved key, or a TTL that is too short for the engine."""

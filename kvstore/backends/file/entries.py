@@ -27,15 +27,12 @@ from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError, TooLarge
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
-from kvstore.storage.keyspace import end_of_prefix
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 SWEEP_MAX = 4
 """The number of expired rows that each write deletes in passing, so that rows that nobody reads do not stay forever."""
-PAGE_VALUE_BYTES_MAX = 16 << 20
-"""A page of a listing ends once its values reach this size, which bounds the memory that the page needs."""
 REPLICAS = 1
 """The replica count of a local file, which is reported in results and is the limit for `r` and `w`."""
 
@@ -188,42 +185,3 @@ def _sweep(file: WriteTransaction, now_ms: int) -> None:
     for key in file.expired(now_ms, SWEEP_MAX):
         with suppress(EntryCorrupt):  # A corrupt row is reported to the caller that requests its key.
             delete_if_expired(file, key, now_ms)
-
-
-# -- listings ----------------------------------------------------------------------------------------------------------
-
-
-def page(
-    file: ReadTransaction, prefix: bytes, after: bytes | None, limit: int, with_values: bool, now_ms: int
-) -> values.ListPage:
-    """Return one page of the keys with a prefix.
-
-    Raise NeedsWriteTransaction if `file` is a read transaction and a value on the page has expired.
-    """
-    first = prefix if after is None else max(prefix, after + b"\0")
-    found, is_last_page = file.scan(first, end_of_prefix(prefix), limit, with_values, PAGE_VALUE_BYTES_MAX)
-    for key in [listed.key for listed in found if listed.record.is_expired(now_ms)]:
-        if not isinstance(file, WriteTransaction):
-            raise NeedsWriteTransaction
-        delete_if_expired(file, key, now_ms)
-    entries = tuple(
-        values.Entry(
-            key.decode(),
-            version_text(record.version),
-            size,
-            record.content_type,
-            record.value if with_values else None,
-            expires_in_s(record, now_ms),
-        )
-        for key, record, size in found
-        if not record.is_expired(now_ms)
-    )
-    return values.ListPage(entries, None if is_last_page else found[-1].key.decode())
-
-
-def delete_page(prefix: bytes, after: bytes | None, file: WriteTransaction, now_ms: int) -> list[int | str | None]:
-    """Delete one page of the keys with a prefix. Return the number deleted, and the `after` of the next page."""
-    found = page(file, prefix, after, limits.LIST_LIMIT_MAX, False, now_ms)
-    for entry in found.entries:
-        _write(file, local_ops.validate_operation(values.Delete(entry.key), Level.STRONG), Level.STRONG, now_ms)
-    return [len(found.entries), found.next]

@@ -11,6 +11,7 @@ import os
 import random
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from typing import Any, TypeVar
 
@@ -22,19 +23,20 @@ from kvstore.api import validation
 from kvstore.api.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
-from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import local_ops
 from kvstore.backends.events import EventBatch
 from kvstore.backends.file import entries, idempotency, watch
+from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.boot_id import monotonic_clock_id
 from kvstore.backends.file.entries import NeedsWriteTransaction
 from kvstore.backends.file.lock_waiter import FileLockWaiter
 from kvstore.backends.file.register import Contender, FileLeaseTracker, FileRegister, LockRegister
 from kvstore.backends.file.storage_errors import register_client_error, to_client_error
 from kvstore.backends.file.transaction_runner import TransactionRunner
+from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
-from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
+from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import state as lock_state
@@ -145,8 +147,11 @@ class FileStore(LocalStore):
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with a prefix."""
-        page = await self.page(prefix, after, LIST_LIMIT_MAX, options, with_values=False)
-        return len(page.entries), page.next
+        self._consistency_level(options)
+        now_ms = self._clock.wall_ms()
+        return await self._read_or_write(
+            partial(file_listing.count_page, cursor=ListCursor(prefix, after), now_ms=now_ms), options.timeout_s
+        )
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys with a prefix, in one transaction."""
@@ -156,20 +161,27 @@ class FileStore(LocalStore):
         def identify() -> Fingerprints:
             return Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.file_prefix_delete(*bounds))
 
-        deleted, next_after = await self._write_once(identify, partial(entries.delete_page, *bounds), options)
+        work = partial(file_listing.delete_page, ListCursor(prefix, after), options.idempotency_key is not None)
+        deleted, next_after = await self._write_once(identify, work, options)
         return deleted, next_after
 
     async def page(
-        self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
+        self,
+        prefix: str,
+        after: str | None,
+        limit: int,
+        options: CallOptions,
+        *,
+        with_values: bool,
+        listing: ListOptions = PLAIN_LISTING,
     ) -> values.ListPage:
         """Return one page of the keys with a prefix."""
         self._consistency_level(options)
-        encoded_prefix, encoded_after = local_ops.validate_page_bounds(prefix, after)
+        cursor = ListCursor(prefix, after, listing)
         count = validation.limit(limit)
         now_ms = self._clock.wall_ms()
         return await self._read_or_write(
-            lambda file: entries.page(file, encoded_prefix, encoded_after, count, with_values, now_ms),
-            options.timeout_s,
+            lambda file: file_listing.page(file, copy(cursor), count, with_values, now_ms), options.timeout_s
         )
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:

@@ -130,8 +130,7 @@ async def read_node(directory: Path) -> tuple[str, int, dict[str, bytes], dict[b
 
 def read_file(path: Path) -> tuple[dict[bytes, Record], dict[bytes, RegisterRow]]:
     def read_all(file: ReadTransaction) -> tuple[dict[bytes, Record], dict[bytes, RegisterRow]]:
-        listed, _ = file.scan(b"", None, 10_000, False, 0)
-        entries = {entry.key: file.entry(entry.key) for entry in listed}
+        entries = {key: file.entry(key) for key, *_ in file.rows(b"", b"\xff")}
         return cast(dict[bytes, Record], entries), dict(file.registers(b"", b"\xff", 10_000))
 
     file = SharedFile(path)

@@ -40,6 +40,14 @@ def test_single_key_commands(cli: RunCommand, idempotency_key: str, key: str) ->
     assert cli("get", key, "--newer-than", newer).code == 4
 
 
+def test_list_command_with_bounds_order_and_delimiter(cli: RunCommand, db: Client, key: str) -> None:
+    db.batch([Put(key + name, "") for name in ("a", "b/1", "b/2", "c", "d")])
+    arguments = ("list", key, "--start", f"{key}b", "--end", f"{key}d", "--reverse", "--delimiter", "/")
+    plain, subtree = cli(*arguments).json()["keys"]
+    assert (plain["key"], subtree) == (f"{key}c", {"key": f"{key}b/", "is_prefix": True})
+    assert cli(*arguments, "-o", "table").out.decode().splitlines()[-1].split("b/")[1].split()[0] == "yes"
+
+
 def test_prefix_commands(cli: RunCommand, db: Client, key: str) -> None:
     db.batch([Put(key + name, "") for name in ("a1", "a2", "b")])
     assert (cli("delete", "--prefix", "").code, cli("delete", KVSTORE_PREFIX=key).code) == (2, 2)

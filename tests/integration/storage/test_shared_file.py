@@ -230,23 +230,18 @@ def test_deleted_key_keeps_a_row_only_if_it_has_fencing_tokens(file: SharedFile,
     record = file.read(lambda transaction: transaction.entry(b"fenced"))
     assert record is not None
     assert (record.value, record.fences) == (None, {"lock": 7})
-    assert file.read(lambda transaction: transaction.scan(b"", None, 10, True, 1 << 20)) == ([], True)
+    assert file.read(lambda transaction: list(transaction.rows(b"", b"\xff"))) == []
 
 
-def test_scan_returns_keys_in_byte_order_within_its_limits(file: SharedFile) -> None:
+def test_rows_are_returned_in_byte_order_within_their_range(file: SharedFile) -> None:
+    def keys(first: bytes, end: bytes, reverse: bool = False) -> list[bytes]:
+        return file.read(lambda transaction: [row[0] for row in transaction.rows(first, end, reverse=reverse)])
+
     for key in (b"b", b"a/2", b"a/1", "ä".encode(), b"a0"):
         file.write(putting(key, b"123"))
-    scan = file.read(lambda transaction: transaction.scan(b"a/", b"a0", 10, False, 0))
-    assert ([entry.key for entry in scan[0]], scan[1]) == ([b"a/1", b"a/2"], True)
-    scan = file.read(lambda transaction: transaction.scan(b"", None, 2, False, 0))
-    assert ([entry.key for entry in scan[0]], scan[1]) == ([b"a/1", b"a/2"], False)
-    scan = file.read(lambda transaction: transaction.scan(b"", None, 10, True, 4))
-    assert ([(entry.key, entry.record.value) for entry in scan[0]], scan[1]) == (
-        [(b"a/1", b"123"), (b"a/2", b"123")],
-        False,
-    )
-    scan = file.read(lambda transaction: transaction.scan(b"a0", None, 3, True, 100))
-    assert ([entry.key for entry in scan[0]], scan[1]) == ([b"a0", b"b", "ä".encode()], True)
+    assert keys(b"a/", b"a0") == [b"a/1", b"a/2"]
+    assert keys(b"a/", b"a0", reverse=True) == [b"a/2", b"a/1"]
+    assert keys(b"a0", b"\xff") == [b"a0", b"b", "ä".encode()]
 
 
 # Corruption.
@@ -259,7 +254,7 @@ def test_corrupt_value_fails_reads_and_can_be_overwritten(file: SharedFile, path
     with pytest.raises(EntryCorrupt, match="b'a' is corrupt: its value does not match"):
         value_at(file, b"a")
     with pytest.raises(EntryCorrupt):
-        file.read(lambda transaction: transaction.scan(b"", None, 10, True, 1 << 20))
+        file.read(lambda transaction: list(transaction.rows(b"", b"\xff", values=True)))
     assert value_at(file, b"b") == b"2"
     header = file.read(lambda transaction: transaction.header(b"a"))
     assert header is not None
@@ -305,7 +300,7 @@ def test_unreadable_page_is_reported_as_corruption(file: SharedFile, path: Path)
     path.write_bytes(content)
     corrupt = SharedFile(path)
     with pytest.raises(EntryCorrupt, match=r"Corrupt file|is corrupt"):
-        corrupt.read(lambda transaction: transaction.scan(b"", None, 1_000, True, 1 << 30))
+        corrupt.read(lambda transaction: list(transaction.rows(b"", b"\xff", values=True)))
     corrupt.close()
 
 

@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 import msgspec
+from msgspec.structs import asdict
 
 from kvstore import errors
 from kvstore.api.durations import parse_duration
@@ -32,6 +33,7 @@ from kvstore.values import (
     TxnStep,
     Value,
     Written,
+    common_prefix_entry,
 )
 
 Result = TypeVar("Result")
@@ -169,9 +171,12 @@ def page_count_of(field: str, response: NodeResponse) -> tuple[int, str | None]:
 
 
 def page_of(response: NodeResponse) -> ListPage:
-    """Decode one page of a key listing."""
+    """Decode one page of a key listing in JSON."""
     body = response.json()
-    keys = [{**item, "value": _value_bytes(item)} for item in body["keys"]]
+    keys = [
+        asdict(common_prefix_entry(item["key"])) if item.get("is_prefix") else {**item, "value": _value_bytes(item)}
+        for item in body["keys"]
+    ]
     return msgspec.convert(
         {"entries": keys, "next": body.get("next"), "receipt": receipt_of(response.headers)}, ListPage
     )

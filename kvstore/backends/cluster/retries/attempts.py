@@ -27,8 +27,13 @@ from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.liveness_probe import QUIET_S
 from kvstore.backends.cluster.pool.node_pool import MISDIRECTED, NodePool
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
-from kvstore.backends.cluster.retries.call_builder import build_call
-from kvstore.backends.cluster.retries.retry_policy import ATTEMPT_S_MIN, RetryPolicy, rejects_idempotency_key
+from kvstore.backends.cluster.retries.call_builder import attempt_timeout_s, build_call
+from kvstore.backends.cluster.retries.retry_policy import (
+    ATTEMPT_S_MIN,
+    OPEN_ENDED_SHARE,
+    RetryPolicy,
+    rejects_idempotency_key,
+)
 from kvstore.backends.cluster.transport.blocking import BlockingExchange
 from kvstore.backends.cluster.transport.messages import NodeResponse, Pending
 from kvstore.backends.cluster.transport.pipeline_connection import Exchange
@@ -213,6 +218,9 @@ class RequestAttempts:
         pending: set[asyncio.Future[NodeResponse | None]] = set()
         is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_HEDGE_DELAY_S
         hedge_delay_s = PAGE_HEDGE_DELAY_S if is_bulk else QUIET_S
+        if self._request.is_open_ended:  # A healthy node is silent for half of the attempt's timeout.
+            limit_s = min(attempt_timeout_s(self._request, self._policy, self._timeout_s), self._policy.remaining_s())
+            hedge_delay_s = max(hedge_delay_s, limit_s * OPEN_ENDED_SHARE)
         untried = iter(endpoints)
         newest = next(untried, None)
         try:

@@ -20,6 +20,11 @@ MARGIN_S_MAX = 0.5
 """The upper limit of the margin between the client's timeout and the timeout that is sent to a node."""
 NODE_TIMEOUT_S_MAX = 60.0
 """The longest timeout that a node accepts."""
+COUNT_TIMEOUT_S = 2.0
+"""The timeout that the first attempt of a count sends to the node, which responds after half of it at the latest.
+
+A long count therefore reports its progress every second. A retry gets the caller's whole timeout.
+"""
 WAITED_S_MIN = 0.05
 """A shorter wait for a lock is reported as 0, so that a new request joins the end of the lock's queue."""
 
@@ -43,14 +48,20 @@ def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: f
         query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
     if request.is_timed:
         runs_once = key and request.path in (BATCH, LISTING)  # A retry would only wait for this attempt's result.
+        limit_s = attempt_timeout_s(request, policy, timeout_s) if request.is_open_ended else timeout_s
         query["timeout"] = _node_timeout(
-            int(min(policy.deadline_s - now_s if runs_once else remaining_s, timeout_s) * 1000)
+            int(min(policy.deadline_s - now_s if runs_once else remaining_s, limit_s) * 1000)
         )
     target = f"{request.path}?{_query_text(tuple(query.items()))}" if query else request.path
     body = request.body
     if not isinstance(body, bytes):
         body = body(max(remaining_s - timeout_s, min(request.wait_s, 0.0)))
     return Call(request.method, target, headers, body)
+
+
+def attempt_timeout_s(request: Request, policy: RetryPolicy, timeout_s: float) -> float:
+    """Return the longest timeout that the next attempt of a count or a prefix delete sends to the node."""
+    return min(timeout_s, COUNT_TIMEOUT_S) if request.is_read and policy.error is None else timeout_s
 
 
 @lru_cache(256)

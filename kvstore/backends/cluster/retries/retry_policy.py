@@ -41,6 +41,11 @@ ATTEMPT_S_MIN = 0.005
 """No attempt starts with less time remaining than this, because its response could not arrive in time."""
 KEYED_ATTEMPT_S_MIN = 1.0
 """An attempt with an idempotency key gets at least this long, because cutting it short makes its outcome unknown."""
+OPEN_ENDED_SHARE = 0.7
+"""The fraction of its timeout after which a count or a prefix delete counts as slow, and is sent again.
+
+The node starts no further work after half of the timeout, and needs some time to finish.
+"""
 
 _MESSAGES: dict[type[KvstoreError], str] = {
     NoNodeReachable: "Cannot connect to any node ({}). Nothing was done.",
@@ -106,6 +111,8 @@ class RetryPolicy:
         """
         half_s = (self.deadline_s - self._now_s()) / 2
         is_split = half_s >= KEYED_ATTEMPT_S_MIN if self.key else self._request.may_repeat and not self._request.wait_s
+        if is_split and self._request.is_open_ended:
+            return self._now_s() + 2 * half_s * OPEN_ENDED_SHARE
         return self.deadline_s - half_s if is_split else self.deadline_s
 
     def note_failure(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 from base64 import b64encode
+from collections.abc import AsyncGenerator
+from typing import cast
 
 import pytest
 
@@ -12,6 +16,7 @@ from tests.support.scripted_node import (
     WRITTEN,
     Respond,
     ScriptedNode,
+    StaySilent,
     problem,
     serve_nodes,
 )
@@ -116,3 +121,53 @@ async def test_list_requests_one_page_after_another() -> None:
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         assert [entry.key async for entry in client.list(limit=3)] == ["a", "b", "c"]
         assert [request.query["limit"] for request in node.requests] == ["3", "1"]
+
+
+def listing_page(key: str, *, is_last: bool = False) -> Respond:
+    item = {"key": key, "version": "1", "size": 1, "content_type": "t"}
+    return Respond(200, {"keys": [item]} | ({} if is_last else {"next": key}))
+
+
+async def test_listing_option_that_older_nodes_reject_goes_to_a_newer_node_or_is_unsupported() -> None:
+    rejection = problem(400, "bad-parameter", parameter="reverse")
+    async with serve_nodes(ScriptedNode(rejection)) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.Unsupported, match="older release"):
+            await anext(client.list(reverse=True))
+    nodes = ScriptedNode(rejection), ScriptedNode(listing_page("a", is_last=True))
+    async with serve_nodes(*nodes) as urls, kvstore.connect(urls) as client:
+        assert [entry.key async for entry in client.list(reverse=True)] == ["a"]
+
+
+async def test_long_listing_requests_a_page_early_and_reports_its_error_in_order(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("kvstore.client.listing.PREFETCH_AGE_S_MAX", math.inf)
+    node = ScriptedNode(*map(listing_page, "abc"), problem(403, "forbidden"))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        entries = client.list()
+        assert [(await anext(entries)).key for _ in range(3)] == ["a", "b", "c"]
+        async with asyncio.timeout(30):
+            while len(node.requests) < 4:  # noqa: ASYNC110 - the node has no event for this
+                await asyncio.sleep(0.001)
+        with pytest.raises(kvstore.NotAllowed):
+            await anext(entries)
+    assert [request.query["limit"] for request in node.requests] == ["100", "1000", "1000", "1000"]
+
+
+async def test_listing_that_is_closed_cancels_the_page_that_it_requested_early() -> None:
+    node = ScriptedNode(*map(listing_page, "abc"), StaySilent())
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        entries = cast(AsyncGenerator[kvstore.Entry], client.list())
+        assert [(await anext(entries)).key for _ in range(3)] == ["a", "b", "c"]
+        await entries.aclose()
+        requests = [task for task in asyncio.all_tasks() if "KeyPager" in repr(task.get_coro())]
+        assert all(task.cancelling() for task in requests)
+
+
+async def test_count_and_prefix_delete_send_a_limit_only_with_the_callers_idempotency_key() -> None:
+    node = ScriptedNode(Respond(200, {"count": 1}), Respond(200, {"deleted": 1}), Respond(200, {"deleted": 1}))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        await client.count("a")
+        await client.delete_prefix("a")
+        await client.delete_prefix("a", idempotency_key="mine")
+    assert [request.query.get("limit") for request in node.requests] == [None, None, "1000"]

@@ -1,0 +1,68 @@
+"""Requests one page of a listing from a cluster, and decodes it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec import msgpack
+
+from kvstore.api.durations import seconds_until
+from kvstore.api.list_pages import PACKED_PAGE_TYPE, PackedPage
+from kvstore.api.paths import LISTING
+from kvstore.backends.cluster.encoding import responses
+from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
+from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.store import ListOptions
+from kvstore.errors import KvstoreError, Unsupported
+from kvstore.values import Entry, ListPage, common_prefix_entry
+
+_ACCEPT = {"Accept": PACKED_PAGE_TYPE}
+"""Asks for the compact form of a page. Older nodes ignore this header, and respond in JSON."""
+_decode_packed = msgpack.Decoder(PackedPage).decode
+
+
+async def fetch_page(nodes: Nodes, query: Mapping[str, str], listing: ListOptions, timeout_s: float) -> ListPage:
+    """Return the page that `query` and `listing` select. Raise Unsupported if no node knows the listing's options."""
+    reverse = "true" if listing.reverse else ""
+    texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
+    parameters = {name: text for name, text in texts.items() if text}
+
+    def is_from_older_node(error: KvstoreError) -> bool:
+        # The client has validated these parameters, so a node rejects one only if it does not know it.
+        return error.code == "bad-parameter" and error.fields.get("parameter") in parameters
+
+    request = Request("GET", LISTING, {**query, **parameters}, _ACCEPT)
+    try:
+        response = await send_skipping_older_nodes(nodes, request, timeout_s, is_from_older_node)
+    except KvstoreError as error:
+        if not is_from_older_node(error):
+            raise
+        name = error.fields["parameter"]
+        detail = (
+            f"Unsupported listing option {name}: the node runs an older release that does not have it. "
+            "Upgrade the nodes, or list without this option."
+        )
+        raise Unsupported(detail, status=error.status, feature=name) from error
+    return responses.decode_response(response, _page_of, is_read=True)
+
+
+def _page_of(response: NodeResponse) -> ListPage:
+    if not response.headers.get("Content-Type", "").startswith(PACKED_PAGE_TYPE):
+        return responses.page_of(response)
+    page = _decode_packed(response.body)
+    now_ms = page.now_ms
+    entries = [
+        Entry(
+            row.key.decode(),
+            row.version.to_bytes(8).hex(),  # This equals version_text(), and takes a third of the time.
+            row.size,
+            row.content_type,
+            row.value,
+            seconds_until(row.expires_at_ms, now_ms) if row.expires_at_ms else None,
+        )
+        if row.version
+        else common_prefix_entry(row.key.decode())
+        for row in page.rows
+    ]
+    return ListPage(tuple(entries), page.next, responses.receipt_of(response.headers))

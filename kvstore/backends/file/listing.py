@@ -1,0 +1,115 @@
+"""Lists, counts and deletes ranges of keys in a shared file, inside a transaction that the caller has opened.
+
+As in entries.py, an expired value is deleted from the file before it is reported as absent. The functions that take a
+read transaction raise NeedsWriteTransaction when they meet one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from itertools import islice
+
+from kvstore.api.durations import seconds_until
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.file.entries import NeedsWriteTransaction
+from kvstore.backends.list_cursor import ListCursor
+from kvstore.backends.store import PageCount
+from kvstore.storage.ballot import version_text
+from kvstore.storage.shared_file.rows import CONTENT_TYPE, EXPIRES_AT, VERSION
+from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
+from kvstore.storage.sqlite.rows import SIZE, SqlRow
+from kvstore.values import Entry, ListPage, common_prefix_entry
+
+PAGE_VALUE_BYTES_MAX = 4 << 20
+"""A page of a listing ends once its values reach this size, which bounds the memory that the page needs."""
+DELETED_ROWS_MAX = 20_000
+"""The most keys that one transaction deletes. Other processes wait for it, for about a tenth of a second."""
+COUNTED_ROWS_MAX = 100_000
+"""The most keys that one transaction counts. Writers wait for it, for about a twentieth of a second."""
+
+
+def page(file: ReadTransaction, cursor: ListCursor, limit: int, with_values: bool, now_ms: int) -> ListPage:
+    """Return the next page of a listing. The page ends early, and may be empty, after many expired keys."""
+    entries: list[Entry] = []
+    size = 0
+    deletions_left = _deleted_rows_max(file)
+
+    def is_full() -> bool:
+        has_reached_a_limit = len(entries) == limit or size >= PAGE_VALUE_BYTES_MAX or deletions_left <= 0
+        return has_reached_a_limit and cursor.after is not None
+
+    while not (is_full() or cursor.is_done):  # Each round reads up to the next subtree, which the next round skips.
+        expired: list[SqlRow] = []
+        with closing(file.rows(cursor.first, cursor.end, values=with_values, reverse=cursor.is_reverse)) as rows:
+            for row in rows:
+                key = row[0]
+                if _is_expired(row, now_ms):
+                    if not isinstance(file, WriteTransaction):
+                        raise NeedsWriteTransaction
+                    expired.append(row)
+                    deletions_left -= 1
+                    cursor.pass_expired(key)
+                elif (common := cursor.common_prefix(key)) is not None:
+                    entries.append(common_prefix_entry(common.decode()))
+                    cursor.pass_item(common)
+                    break
+                else:
+                    entries.append(_entry(row, with_values, now_ms))
+                    cursor.pass_item(key)
+                size += row[SIZE] if with_values else 0
+                if is_full():
+                    break
+            else:
+                cursor.pass_range(cursor.first, cursor.end)
+        if isinstance(file, WriteTransaction):
+            file.delete_rows(expired, now_ms, only_expired=True)
+    return ListPage(tuple(entries), cursor.next if file.has_keys(cursor.first, cursor.end) else None)
+
+
+def count_page(file: ReadTransaction, cursor: ListCursor, now_ms: int) -> PageCount:
+    """Count the next keys of a range. SQLite counts them by itself, unless some of them have expired."""
+    count, expired_count, last_key = file.count(cursor.first, cursor.end, COUNTED_ROWS_MAX, now_ms)
+    if not expired_count:
+        return count, last_key.decode() if count == COUNTED_ROWS_MAX else None
+    if not isinstance(file, WriteTransaction):
+        raise NeedsWriteTransaction
+    rows, next_after = _next_rows(file, cursor, _deleted_rows_max(file))
+    expired = [row for row in rows if _is_expired(row, now_ms)]
+    file.delete_rows(expired, now_ms, only_expired=True)
+    return len(rows) - len(expired), next_after
+
+
+def delete_page(cursor: ListCursor, is_repeatable: bool, file: WriteTransaction, now_ms: int) -> list[int | str | None]:
+    """Delete the next keys of a range. Return the number deleted, and the `after` of the next page.
+
+    With `is_repeatable`, the page has the same size in every release, as a caller's idempotency key requires.
+    """
+    rows, next_after = _next_rows(file, cursor, LIST_LIMIT_MAX if is_repeatable else _deleted_rows_max(file))
+    file.delete_rows(rows, now_ms, only_expired=False)
+    return [sum(not _is_expired(row, now_ms) for row in rows), next_after]
+
+
+def _next_rows(file: ReadTransaction, cursor: ListCursor, limit: int) -> tuple[Sequence[SqlRow], str | None]:
+    """Return up to `limit` rows without their values, and the `after` of the next page."""
+    with closing(file.rows(cursor.first, cursor.end)) as found:
+        rows = list(islice(found, limit))
+    has_more = len(rows) == limit and file.has_keys(rows[-1][0] + b"\0", cursor.end)
+    return rows, rows[-1][0].decode() if has_more else None
+
+
+def _entry(row: SqlRow, with_value: bool, now_ms: int) -> Entry:
+    content_type = row[CONTENT_TYPE].decode("utf-8", "surrogatepass")
+    value = row[SIZE + 1] if with_value else None
+    left_s = seconds_until(row[EXPIRES_AT], now_ms)
+    return Entry(row[0].decode(), version_text(row[VERSION]), row[SIZE], content_type, value, left_s)
+
+
+def _is_expired(row: SqlRow, now_ms: int) -> bool:
+    expires_at_ms: int = row[EXPIRES_AT]
+    return 0 < expires_at_ms <= now_ms
+
+
+def _deleted_rows_max(file: ReadTransaction) -> int:
+    """Return how many keys one transaction may delete. In a watched file, they must not overflow the change log."""
+    return LIST_LIMIT_MAX if isinstance(file, WriteTransaction) and file.changes.is_enabled else DELETED_ROWS_MAX
