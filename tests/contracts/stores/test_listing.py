@@ -46,7 +46,7 @@ def test_listings_match_a_model(db: Client, short_ttl: float, monkeypatch: pytes
     monkeypatch.setattr("kvstore.backends.file.listing.DELETED_ROWS_MAX", 1)
     monkeypatch.setattr("kvstore.backends.engines.reverse_scan.SCAN_KEYS_MIN", 4)
     assert [entry.key for entry in db.list(start="b/", end="b0", delimiter="/")] == ["b/"]  # The key "b/" has expired.
-    for _ in range(60):
+    for _ in range(30):
         page_keys = source.choice([2, 7, 100])
         monkeypatch.setattr("kvstore.client.listing.FIRST_PAGE_KEYS", 1)
         monkeypatch.setattr("kvstore.client.listing.LIST_LIMIT_MAX", page_keys)

@@ -1,0 +1,42 @@
+"""Tests the search that gives reverse listings to engines that only scan forwards."""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_left
+
+import pytest
+
+from kvstore.backends.engines.engine import Cell, Found
+from kvstore.backends.engines.reverse_scan import start_of_last_keys
+
+_SOURCE = random.Random(1)
+KEYS = {
+    "numbers": [b"orders/%09d" % number for number in range(20_000)],
+    "random": [_SOURCE.randbytes(16).hex().encode() for _ in range(20_000)],
+    "long prefix": [b"a" * 900 + b"%d/end" % number for number in range(20_000)],
+    "nested": [b"a" * length for length in range(1, 1_000)],
+}
+
+
+@pytest.mark.parametrize("shape", KEYS)
+async def test_last_keys_are_found_without_reading_the_whole_range(shape: str) -> None:
+    keys = sorted(KEYS[shape])
+    keys_read = 0
+
+    async def scan(first: bytes, end: bytes, limit: int) -> Found:
+        """Return at most 20 keys, since an engine may return fewer keys than requested."""
+        nonlocal keys_read
+        low, high = bisect_left(keys, first), bisect_left(keys, end)
+        stop = min(high, low + min(limit, 20))
+        keys_read += stop - low
+        return Found([Cell(key, b"", 1) for key in keys[low:stop]], 1, keys[stop] if stop < high else None)
+
+    end = b"\xff"
+    while len(keys) - bisect_left(keys, end) < 100:
+        start = await start_of_last_keys(scan, b"\x01", end, 10)
+        assert start is not None
+        assert 1 <= bisect_left(keys, end) - bisect_left(keys, start) <= 10
+        end = start
+    assert keys_read < 4_000
+    assert await start_of_last_keys(scan, b"\x01", keys[0], 10) is None
