@@ -87,4 +87,4 @@ class Throttle:
         self._step_duration_s = min(took_s, 1.5 * self._step_duration_s + 0.001)  # limits the effect of one slow step
         due_s = max(size_bytes / self.bytes_per_s, rows / self._rows_per_s if self.is_busy else 0)
         self._paused_until_s = max(self._paused_until_s, step.started_s) + due_s
-        await asyncio.sleep(max(self._paused_until_s - now_s, 0))
+        await asyncio.sleep(max(self._paused_until_s - now_s, 0) if due_s else 0)
