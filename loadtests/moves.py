@@ -117,8 +117,8 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
         if verifies:
             tasks.create_task(verify_until(first, is_over))
         print(
-            "| change | keys copied | seconds | p99 ms before : during : after | errors |",
-            "|---" * 5 + "|",
+            "| change | keys copied | seconds | keys per second | p99 ms before : during : after | errors |",
+            "|---" * 6 + "|",
             sep="\n",
         )
         before_ms = await load.quiet_p99_ms()
@@ -137,7 +137,8 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
             after_ms = await load.quiet_p99_ms()
             latencies = f"{before_ms:.0f} : {moving_ms:.0f} : {after_ms:.0f}"
             before_ms = after_ms
-            row = (", ".join(end["steps"]), f"{end['keys_copied']:,}", f"{took_s:.0f}", latencies)
+            copied = end["keys_copied"]
+            row = (", ".join(end["steps"]), f"{copied:,}", f"{took_s:.1f}", f"{copied / took_s:,.0f}", latencies)
             print("|", " | ".join(row), f"| {len(load.errors) - errors} |", flush=True)
         running.cancel()
         is_over.set()

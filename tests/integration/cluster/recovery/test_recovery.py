@@ -20,6 +20,7 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
 )
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise
+from kvstore.cluster.rebalancing.partition_source import PartitionSource
 from kvstore.cluster.recovery import partition_recovery
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.startup_check import RECOVERY
@@ -275,6 +276,20 @@ async def test_recovery_handles_inventory_pages_that_end_at_different_keys(monke
     await wait_until_recovered(node)
     assert_replicas_equal(cluster)
     assert len(records(node)) == len(KEYS) + 40
+
+
+@pytest.mark.parametrize("peers_send_blocks", [True, False])
+async def test_recovery_copies_all_records_in_several_blocks_or_key_by_key(
+    peers_send_blocks: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(partition_recovery, "FETCH_BYTES", 1)
+    cluster = await filled_cluster()
+    if not peers_send_blocks:
+        monkeypatch.setattr(PartitionSource, "_rejection_reason", lambda *_: "a record in the partition is corrupt")
+    node = await restart_empty(cluster, 2)
+    await wait_until_recovered(node)
+    assert_replicas_equal(cluster)
+    assert len(records(node)) == len(KEYS)
 
 
 # -- Safety of earlier votes -------------------------------------------------------------------------------------------
