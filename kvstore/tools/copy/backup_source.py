@@ -54,7 +54,9 @@ class BackupSource:
             yield page
 
     async def count(self) -> int:
-        """Return the number of keys that pages() yields."""
+        """Return the approximate number of keys that pages() yields."""
+        if len(self.chain) == 1 and not self.prefix:
+            return self.chain[0].trailer.keys
         total = 0
         async for page in self.pages():
             total += len(page)
