@@ -34,9 +34,10 @@ async def test_last_keys_are_found_without_reading_the_whole_range(shape: str) -
 
     end = b"\xff"
     while len(keys) - bisect_left(keys, end) < 100:
+        keys_read = 0
         start = await start_of_last_keys(scan, b"\x01", end, 10)
         assert start is not None
         assert 1 <= bisect_left(keys, end) - bisect_left(keys, start) <= 10
+        assert keys_read < 1_000
         end = start
-    assert keys_read < 4_000
     assert await start_of_last_keys(scan, b"\x01", keys[0], 10) is None
