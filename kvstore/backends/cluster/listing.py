@@ -17,8 +17,8 @@ from kvstore.backends.store import ListOptions
 from kvstore.errors import KvstoreError, Unsupported
 from kvstore.values import Entry, ListPage, common_prefix_entry
 
-_ACCEPT = {"Accept": PACKED_PAGE_TYPE}
-"""Asks for the compact form of a page. Older nodes ignore this header, and respond in JSON."""
+_ACCEPT = {"Accept": f"{PACKED_PAGE_TYPE}, application/json"}
+"""Asks for the compact form of a page. Older nodes respond in JSON, and reject a header that excludes JSON."""
 _decode_packed = msgpack.Decoder(PackedPage).decode
 
 
