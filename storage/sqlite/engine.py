@@ -232,7 +232,7 @@ class SqliteEngine:
         """
         start = query.keys.start
         end = query.keys.end
-        if not self._journal.is_write_blocked and any(start <= key < end for key in self._journal.all()):
+        if not self._journal.is_write_blocked and self._journal.may_change_range(start, end):
             with contextlib.suppress(RetryableWriteError):
                 await self.flush_journal()
         fetch = self._usable_reader().fetch_step

@@ -20,8 +20,9 @@ may be retried.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, KeysView, Mapping, Sequence
-from itertools import filterfalse
+from itertools import chain, filterfalse
 from operator import attrgetter, itemgetter
 
 import msgspec
@@ -142,7 +143,7 @@ class StateJournal:
         self._bytes_max = FLUSH_BYTES * jitter
         self._slots = slots
         self._active = dict(states)
-        self._sorted_runs: list[bytes] = []
+        self._sorted_runs: list[list[bytes]] = []
         """Together with `_unsorted_keys`, the keys of `_active`. Superseded keys stay listed, and may appear twice."""
         self._unsorted_keys = list(states)
         self._flushing: dict[bytes, ReplicaState] = {}
@@ -204,6 +205,14 @@ class StateJournal:
         """Return the latest journalled state of every key in the journal."""
         return self._flushing | self._active
 
+    def may_change_range(self, start: bytes, end: bytes) -> bool:
+        """Return True if the table may lack a journalled state of a key in the range [start, end)."""
+        for keys, first in ((self._flush_keys, self._flush_position), *((run, 0) for run in self._sorted_runs)):
+            position = bisect_left(keys, start, first)
+            if position < len(keys) and keys[position] < end:
+                return True
+        return any(start <= key < end for key in self._unsorted_keys)
+
     def may_promise_up_to(self, ballot: int) -> bool:
         """Return True if the journal may hold a key whose Paxos promise is at or below `ballot`."""
         return min(self._active_promise_min, self._flushing_promise_min) <= ballot
@@ -222,8 +231,7 @@ class StateJournal:
             return
         self._flushing = self._active
         self._active = {}
-        self._flush_keys = self._sorted_runs + self._unsorted_keys
-        self._flush_keys.sort()
+        self._flush_keys = sorted(chain(*self._sorted_runs, self._unsorted_keys))
         self._sorted_runs = []
         self._unsorted_keys = []
         self._flush_position = 0
@@ -294,7 +302,7 @@ class StateJournal:
         if plan.journalled:
             self._unsorted_keys += filterfalse(active.__contains__, plan.journalled)
             if len(self._unsorted_keys) >= SORTED_RUN_KEYS:
-                self._sorted_runs += sorted(self._unsorted_keys)
+                self._sorted_runs.append(sorted(self._unsorted_keys))
                 self._unsorted_keys = []
             active.update(plan.journalled)
             self._active_promise_min = min(self._active_promise_min, *map(_promise_of, plan.journalled.values()))

@@ -189,6 +189,19 @@ def test_flush_keeps_up_with_batches_that_are_larger_than_its_step(monkeypatch: 
     assert flushed >= 99 * 100 - 2_000
 
 
+def test_journal_knows_which_key_ranges_are_not_in_the_table_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_journal, "FLUSH_ROWS", 100)
+    monkeypatch.setattr(state_journal, "SORTED_RUN_KEYS", 25)
+    journal = StateJournal({}, 0, JournalSlots())
+    keys = [b"%03d" % (number * 7 % 300) for number in range(300)]
+    unflushed: set[bytes] = set()
+    for sequence in range(30):
+        plan = journal.plan(StorageBatch(dict.fromkeys(keys[sequence::30], accepted(5))), sequence + 1)
+        journal.on_committed(plan)
+        unflushed = unflushed - dict(plan.flushed).keys() | plan.journalled.keys()
+        assert {key for key in keys if journal.may_change_range(key, key + b"\0")} == unflushed
+
+
 async def test_each_data_directory_has_its_own_stable_jitter(tmp_path: Path) -> None:
     jitters = set()
     for number in range(8):
