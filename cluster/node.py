@@ -65,6 +65,7 @@ class ClusterNode(NodeComponents):
         """Start the node's background tasks, such as heartbeats, hinted handoff and anti-entropy."""
         self._tasks.spawn(self.disk_monitor.run(), "monitor the disk")
         self._tasks.spawn(self.replica.states.cache.key_filter.fill(self._engine), "fill the key filter")
+        self._tasks.spawn(self.replica.states.cache.large_values.fill(self._engine), "find the large values")
         self._tasks.spawn(self.displaced_writes.run(), "re-propose displaced writes")
         self._tasks.spawn(self.hints.run(), "replay hints")
         self.state_loss.start()

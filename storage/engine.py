@@ -289,6 +289,13 @@ class StorageEngine(Protocol):
         that have only a promise.
         """
 
+    async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
+        """Examine the next `rows_max` rows, in any order, and return the keys whose values exceed `bytes_max` bytes.
+
+        Also return the cursor for the next call, or None at the end. A pass that starts with the cursor 0 examines
+        every row that was committed before that first call and has not changed since.
+        """
+
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """List the committed rows whose key hash is in the range [start, end), including those with only a Paxos
         promise.

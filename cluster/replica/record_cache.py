@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from kvstore.cluster.replica.key_filter import KeyFilter
+from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX, LargeValueFilter
 from kvstore.storage.keyspace import hash_of, hashes_of
 from kvstore.storage.record import ReplicaState
 
@@ -70,6 +71,8 @@ class RecordCache:
         """The estimated memory use of all cache entries."""
         self.key_filter = KeyFilter()
         """A Bloom filter that contains every key that has ever been cached."""
+        self.large_values = LargeValueFilter()
+        """A Bloom filter that contains every key that was evicted with a large value."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -199,6 +202,8 @@ class RecordCache:
             else:
                 del entries[key]
                 excess -= entry.size
+                if entry.size > ENTRY_OVERHEAD_BYTES + SMALL_VALUE_BYTES_MAX:
+                    self.large_values.add(entry.position)
                 skipped = 0
         self.size_bytes = self._bytes_max + excess
 

@@ -253,6 +253,12 @@ class SqliteEngine:
             await self.flush_journal()
         return await self._usable_reader().keys(after, limit)
 
+    async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
+        """Return the keys with large values among the next rows. Journalled writes are flushed before the first."""
+        if not cursor:
+            await self.flush_journal()
+        return await self._usable_reader().large_keys(cursor, rows_max, bytes_max)
+
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """Flush journalled writes to the table, then list the rows whose key hash is in the range [start, end)."""
         await self.flush_journal()

@@ -200,6 +200,12 @@ class SqliteReader:
         """Return up to `limit` keys that sort after `after`, in byte order."""
         return [key for (key,) in await self._fetch_step(schema.KEYS, (after, limit))]
 
+    async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
+        """Return the keys with large values among the rows after the rowid `cursor`, and the last rowid examined."""
+        ((last, count),) = await self._fetch_step(schema.NEXT_ROWIDS, (cursor, rows_max))
+        found = await self._fetch_step(schema.LARGE_KEYS, (cursor, last, bytes_max)) if count else []
+        return [key for (key,) in found if type(key) is bytes], last if count == rows_max else None
+
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """List one page of the rows whose key hash is in the range [start, end)."""
         rows: list[RowSummary] = []

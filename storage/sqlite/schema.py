@@ -296,6 +296,10 @@ def scan_records(values: bool, bounded: bool) -> str:
 
 KEYS = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT ?"
 """Lists keys through the same index that lookups use, so it returns every key that a lookup can find."""
+NEXT_ROWIDS = "SELECT max(id), count(*) FROM (SELECT rowid AS id FROM records WHERE rowid > ? ORDER BY rowid LIMIT ?)"
+"""Finds the end of the next step of a pass over the table in storage order, and counts the rows of that step."""
+LARGE_KEYS = "SELECT key FROM records WHERE rowid > ? AND rowid <= ? AND length(value) > ?"
+"""Lists the keys with large values in one such step. SQLite takes a length from the row header, not from the value."""
 
 _BY_HASH = f"FROM records INDEXED BY records_by_place WHERE {IN_ANY_SHARD}"
 _IN_WINDOW = f"""{_BY_HASH} place >= ?1 AND place <= coalesce(

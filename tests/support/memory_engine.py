@@ -238,6 +238,13 @@ class MemoryEngine:
         self._check_usable()
         return sorted(key for key in {*self.directory.states, *self.directory.corrupt_rows} if key > after)[:limit]
 
+    async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
+        self._check_usable()
+        states = self.directory.states
+        return [
+            key for key, state in states.items() if state.record and len(state.record.value or b"") > bytes_max
+        ], None
+
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         self._check_usable()
         positions = sorted(

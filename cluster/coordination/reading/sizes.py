@@ -15,6 +15,7 @@ from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.protocol.messages import DigestRead, DigestReply, Respond
+from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.engine import ScanEntry, StorageError
 
@@ -43,6 +44,14 @@ class ValueSizes:
         if not self._cache.key_filter.is_new(key) or services.health.flags:
             return None
         return 0 if services.node_id in services.topology().replicas_of(key) else None
+
+    def size_bound(self, key: bytes) -> int | None:
+        """Return what cached_size() returns, or else an upper bound if the key's value is known to be small."""
+        if (size := self.cached_size(key)) is not None or not self._cache.large_values.is_small(key):
+            return size
+        services = self._services
+        is_held = not services.health.flags and services.node_id in services.topology().replicas_of(key)
+        return SMALL_VALUE_BYTES_MAX if is_held else None
 
     def cached_sizes(self, keys: Sequence[bytes]) -> list[int | None]:
         """Return what cached_size() returns for each of the keys."""

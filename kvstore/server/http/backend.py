@@ -108,6 +108,9 @@ class NodeBackend(Protocol):
     def known_size(self, key: bytes) -> int | None:
         """Return the size of the key's stored value if this node has it in memory, or else None."""
 
+    def size_bound(self, key: bytes) -> int | None:
+        """Return what known_size() returns, or else an upper bound if the key's value is known to be small."""
+
     def known_sizes(self, keys: Sequence[bytes]) -> Sequence[int | None]:
         """Return what known_size() returns for each of the keys, which is cheaper than one call for each."""
 

@@ -117,6 +117,10 @@ class RequestBackend:
         """Return the size of a key's value if this node knows it without a lookup, or None."""
         return self._cluster.sizes.cached_size(key) if self._state.is_serving else 0
 
+    def size_bound(self, key: bytes) -> int | None:
+        """Return the size of a key's value or a small upper bound, if this node knows one without a lookup."""
+        return self._cluster.sizes.size_bound(key) if self._state.is_serving else 0
+
     def known_sizes(self, keys: Sequence[bytes]) -> Sequence[int | None]:
         """Return what known_size() returns for each of the keys."""
         return self._cluster.sizes.cached_sizes(keys) if self._state.is_serving else [0] * len(keys)

@@ -283,3 +283,16 @@ async def test_estimate_size_counts_the_values_and_bytes_in_a_hash_range(
     assert await engine.estimate_size(HASH_SPACE // 2, HASH_SPACE) == pytest.approx(
         (in_range, 100 * in_range), rel=error
     )
+
+
+@pytest.mark.parametrize("rows_max", [1, 2, 5, 100])
+async def test_large_keys_are_found_in_steps_of_any_size(engine: StorageEngine, rows_max: int) -> None:
+    values = {b"e": b"x" * 11, b"d": b"x" * 10, b"c": None, b"b": b"", b"a": b"x" * 100_000}
+    written = {key: ReplicaState(7, Record(7, 7, False, value)) for key, value in values.items()}
+    await engine.write(StorageBatch(states=written))
+    found: list[bytes] = []
+    cursor: int | None = 0
+    while cursor is not None:
+        large, cursor = await engine.large_keys(cursor, rows_max, 10)
+        found += large
+    assert sorted(found) == [b"a", b"e"]

@@ -5,8 +5,8 @@ holds several copies of each value. So a request first reserves memory for the v
 values of its keys. It waits in a queue until that much is free, and gets a 503 if the wait would use up most of its
 timeout. A request holds at most one reservation, so requests cannot deadlock.
 
-Requests for small values reserve nothing. If the size of a stored value is not cached, a few requests at a time may
-skip the lookup and reserve the maximum value size instead.
+Requests for small values reserve nothing. If a stored value is not cached and may be large, a few requests at a time
+may skip the lookup of its size and reserve the maximum value size instead.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class ValueBudget:
 
     def try_reserve(self, context: BudgetedRequest, key: bytes, sent: int = 0) -> bool:
         """Reserve memory for a request on one key if that needs no wait. Return whether the request may start."""
-        stored = self._backend.known_size(key)
+        stored = self._backend.size_bound(key)
         if stored is None:
             return self._try_reserve_bytes(context, sent, unknown_keys=1)
         return stored + sent <= SMALL_BYTES or self._try_reserve_bytes(context, stored + sent, unknown_keys=0)

@@ -81,15 +81,13 @@ class _PrefixScan:
         """
         context = self._context
         params = context.params
-        now_s = asyncio.get_running_loop().time
-        until_s = context.started_s + TIMEOUT_FRACTION * params.timeout_s
         context.reauthenticate()
         sizes, self._after = await self._read(params.after.encode(), bytes_max)
-        while self._after is not None and not params.limit and now_s() <= until_s:
+        while self._after is not None and not params.limit and self._has_time():
             reading = context.service.tasks.spawn(self._read_ahead(self._after, bytes_max), "list the keys of a prefix")
             try:
                 yield sizes
-                if now_s() > until_s:
+                if not self._has_time():
                     return
                 context.has_waited = True  # a scan of several pages is slow without the node being overloaded
                 page = await reading
@@ -100,6 +98,10 @@ class _PrefixScan:
             context.reauthenticate()
             sizes, self._after = page
         yield sizes
+
+    def _has_time(self) -> bool:
+        context = self._context
+        return asyncio.get_running_loop().time() <= context.started_s + TIMEOUT_FRACTION * context.params.timeout_s
 
     async def _read_ahead(self, after: bytes, bytes_max: int | None) -> _Page | Exception:
         """Read a page that may turn out not to be needed. An error is returned, so that it matters only if it is."""

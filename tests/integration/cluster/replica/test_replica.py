@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from random import Random
@@ -21,10 +22,13 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
 )
 from kvstore.cluster.replica.hash_trees import digest
+from kvstore.cluster.replica.key_filter import KeyFilter
+from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX, LargeValueFilter
 from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STALE_KEYS_MAX, RecordCache
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.engine import CorruptState
+from kvstore.storage.keyspace import hashes_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import Cluster, form_cluster
 
@@ -190,6 +194,41 @@ async def test_key_that_was_never_stored_is_not_looked_up_on_disk(monkeypatch: p
     for key in (b"never held", KEY):
         await cluster.send(0, ReadRecord(key, value=True))
     assert loaded == [KEY]
+
+
+def test_key_filter_knows_every_added_key_and_few_others() -> None:
+    key_filter = KeyFilter()
+    key_filter.is_complete = True
+    held = [b"held/%d" % number for number in range(200_000)]
+    key_filter.add_all(hashes_of(held[:1_000]))
+    key_filter.add_new(held[1_000:])
+    assert not any(key_filter.are_new(held))
+    others = [b"other/%d" % number for number in range(20_000)]
+    assert key_filter.are_new(others) == list(map(key_filter.is_new, others))
+    assert key_filter.are_new(others).count(False) <= 5
+
+
+async def test_size_of_an_uncached_value_must_be_looked_up_only_if_it_is_large() -> None:
+    cluster = await form_cluster()
+    await cluster.put(0, b"small", b"x" * 100)
+    await cluster.put(0, b"large", b"x" * (SMALL_VALUE_BYTES_MAX + 1))
+    await asyncio.sleep(1)
+    node = cluster.nodes[0]
+    cache = node.replica.states.cache
+    cache._bytes_max = 1
+    node.replica.states.shrink()
+    assert [node.sizes.size_bound(key) for key in (b"small", b"large")] == [SMALL_VALUE_BYTES_MAX, None]
+    cache.large_values = LargeValueFilter()  # A restarted node knows nothing until it has read its disk.
+    assert node.sizes.size_bound(b"small") is None
+    await cache.large_values.fill(node.engine)
+    assert [node.sizes.size_bound(key) for key in (b"small", b"large")] == [SMALL_VALUE_BYTES_MAX, None]
+
+
+def test_cycle_collector_does_not_track_cache_entries() -> None:
+    """Otherwise collections would take longer as the cache fills."""
+    cache = RecordCache(1 << 20)
+    cache.put(KEY, ReplicaState(), 0)
+    assert not gc.is_tracked(cache.get(KEY))
 
 
 async def test_replica_rejects_all_requests_for_a_corrupt_record() -> None:

@@ -1,0 +1,52 @@
+"""Tests of DELETE /v1/kv, which deletes the keys under a prefix page by page."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.cluster.model.requests import Unknown
+from kvstore.server.http.handlers import batch_run, prefixes
+from tests.integration.kvstore.server.http.batch_requests import post_batch
+from tests.integration.kvstore.server.http.in_process_node import HttpNode
+
+KEYS = [f"p/{number:02}" for number in range(25)]
+
+
+@pytest.fixture(autouse=True)
+async def small_pages(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Store the keys, and make a prefix delete work on ten of them at a time, in blocks of three."""
+    await post_batch(node, *({"op": "put", "key": key, "value": "v"} for key in [*KEYS, "q"]))
+    monkeypatch.setattr(prefixes, "DELETED_BYTES_MAX", 10)
+    monkeypatch.setattr(batch_run, "DELETES_PER_BLOCK", 3)
+
+
+async def remaining_keys(node: HttpNode) -> list[str]:
+    return [item["key"] for item in (await node.request("GET", "/v1/kv")).json["keys"]]
+
+
+@pytest.mark.parametrize("level", ["strong", "weak"])
+async def test_all_pages_are_deleted(node: HttpNode, level: str) -> None:
+    assert (await node.request("DELETE", f"/v1/kv?prefix=p/&consistency={level}")).json == {"deleted": 25}
+    assert await remaining_keys(node) == ["q"]
+
+
+async def test_page_that_was_read_ahead_is_left_to_the_next_request(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delete_all = batch_run.BatchRun.delete_all
+
+    async def delete_and_run_out_of_time(run: batch_run.BatchRun, keys: list[bytes]) -> list[batch_run.Result]:
+        monkeypatch.setattr(prefixes, "TIMEOUT_FRACTION", -1)
+        return await delete_all(run, keys)
+
+    monkeypatch.setattr(batch_run.BatchRun, "delete_all", delete_and_run_out_of_time)
+    assert (await node.request("DELETE", "/v1/kv?prefix=p/")).json == {"deleted": 10, "next": KEYS[9]}
+    assert await remaining_keys(node) == [*KEYS[10:], "q"]
+
+
+async def test_failed_delete_ends_the_request_after_its_page(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.backend.next_outcome = Unknown(1, 0, (), None)
+    monkeypatch.setattr(node.backend, "list", node.backend.real.list)  # The listing must not use up that outcome.
+    problem = (await node.request("DELETE", "/v1/kv?prefix=p/")).json
+    assert (problem["code"], problem["deleted"]) == ("outcome-unknown", 9)
+    assert await remaining_keys(node) == [KEYS[0], *KEYS[10:], "q"]
