@@ -231,6 +231,10 @@ class MemoryEngine:
         return self._leaves
 
     @property
+    def legacy_indexes_reason(self) -> str | None:
+        return None
+
+    @property
     def leaves_are_corrupt(self) -> bool:
         return self.directory.leaves_are_corrupt
 
