@@ -23,9 +23,9 @@ KEYS_MAX = 500
 """The maximum number of keys that are read in one batch. Large values make the batch smaller."""
 POLL_INTERVAL_S = 0.05
 SYNC_INTERVAL_S = 0.5
-"""How long a comparison of all keys runs before it copies the keys that have changed in the meantime.
+"""How often the keys that have changed are copied while all keys are being compared.
 
-Copying even one changed key takes three requests, during which the comparison waits.
+Copying even one changed key takes several requests, so it is cheaper to collect many keys first.
 """
 CAUGHT_UP_S = 2.0
 """`copy --follow` reports that the target has caught up once copying all newly changed keys takes less than this."""
@@ -94,18 +94,25 @@ class Follower:
             self._report.print_line("some changes in the source may have been missed; comparing every key")
             self._report.refused.clear()
         differing: set[str] = set()
-        next_sync_s = 0.0
-        async for pairs in self._copier.differing("checking"):
-            differing.update(pair.key for pair in pairs)
-            if len(differing) >= KEYS_MAX or monotonic() > next_sync_s:
-                await self._sync_keys(self._changes.take() | differing)
-                differing.clear()
-                next_sync_s = monotonic() + SYNC_INTERVAL_S
-            if not is_needed and monotonic() > self._finish_requested_s + GRACE_S:
-                self._report.print_line(
-                    f"stopped the check after {self._report.checked:,} keys, to keep the write pause short"
-                )
-                break
+        syncing = asyncio.ensure_future(self._sync_keys(self._changes.take()))
+        next_sync_s = monotonic() + SYNC_INTERVAL_S
+        try:
+            async for pairs in self._copier.differing("checking"):
+                differing.update(pair.key for pair in pairs)
+                if len(differing) >= KEYS_MAX or (syncing.done() and monotonic() > next_sync_s):
+                    await syncing  # Only one task copies at a time, so that no key is in two batches at once.
+                    syncing = asyncio.ensure_future(self._sync_keys(self._changes.take() | differing))
+                    differing.clear()
+                    next_sync_s = monotonic() + SYNC_INTERVAL_S
+                if not is_needed and monotonic() > self._finish_requested_s + GRACE_S:
+                    self._report.print_line(
+                        f"stopped the check after {self._report.checked:,} keys, to keep the write pause short"
+                    )
+                    break
+            await syncing
+        finally:
+            syncing.cancel()
+            await asyncio.gather(syncing, return_exceptions=True)
         await self._sync_keys(differing)
 
     async def _sync_keys(self, keys: set[str]) -> None:
