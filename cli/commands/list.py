@@ -21,12 +21,10 @@ from kvstore.values import Entry
 @click.command("list", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY, default="")
 @option("--limit", type=click.IntRange(min=1), help="Maximum number of keys to list. [default: no limit]")
-@click.option("--start", type=KEY, help="List only this key and higher keys.")
-@click.option("--end", type=KEY, help="List only the keys below this key.")
-@click.option("--reverse", is_flag=True, help="List the keys in descending order.")
-@click.option(
-    "--delimiter", type=KEY, metavar="TEXT", help="List one level: group the keys that contain TEXT after PREFIX."
-)
+@option("--start", type=KEY, help="List only this key and higher keys.")
+@option("--end", type=KEY, help="List only the keys below this key.")
+@option("--reverse", is_flag=True, help="List the keys in descending order.")
+@option("--delimiter", type=KEY, metavar="TEXT", help="List one level: group the keys that contain TEXT after PREFIX.")
 @option("--values", is_flag=True, help="Include the values.")
 @file_flag
 @reading_options

@@ -23,7 +23,8 @@ NODE_TIMEOUT_S_MAX = 60.0
 COUNT_TIMEOUT_S = 2.0
 """The timeout that the first attempt of a count sends to the node, which responds after half of it at the latest.
 
-A long count therefore reports its progress every second. A retry gets the caller's whole timeout.
+A long count therefore reports its progress every second. A retry gets the caller's whole timeout, and so does the only
+attempt of a client that does not retry.
 """
 WAITED_S_MIN = 0.05
 """A shorter wait for a lock is reported as 0, so that a new request joins the end of the lock's queue."""
@@ -61,7 +62,7 @@ def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: f
 
 def attempt_timeout_s(request: Request, policy: RetryPolicy, timeout_s: float) -> float:
     """Return the longest timeout that the next attempt of a count or a prefix delete sends to the node."""
-    return min(timeout_s, COUNT_TIMEOUT_S) if request.is_read and policy.error is None else timeout_s
+    return min(timeout_s, COUNT_TIMEOUT_S) if request.is_read and policy.is_first_of_several else timeout_s
 
 
 @lru_cache(256)

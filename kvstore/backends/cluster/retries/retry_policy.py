@@ -88,6 +88,11 @@ class RetryPolicy:
         only have taken such a key from an earlier OutcomeUnknown error.
         """
 
+    @property
+    def is_first_of_several(self) -> bool:
+        """True if no attempt has failed yet, and a node that fails would be tried again."""
+        return self.error is None and self._pool.retry
+
     def remaining_s(self) -> float:
         """Return the number of seconds during which further attempts may start.
 

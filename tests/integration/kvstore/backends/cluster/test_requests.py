@@ -11,6 +11,7 @@ from typing import cast
 import pytest
 
 import kvstore
+from kvstore.api.durations import parse_duration
 from tests.support.scripted_node import (
     VALUE,
     WRITTEN,
@@ -171,3 +172,11 @@ async def test_count_and_prefix_delete_send_a_limit_only_with_the_callers_idempo
         await client.delete_prefix("a")
         await client.delete_prefix("a", idempotency_key="mine")
     assert [request.query.get("limit") for request in node.requests] == [None, None, "1000"]
+
+
+async def test_count_asks_for_a_short_page_first_and_retries_with_the_whole_timeout() -> None:
+    node = ScriptedNode(problem(504, "timeout"), Respond(200, {"count": 1}))
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=60) as client:
+        assert await client.count() == 1
+    first, second = (parse_duration(request.query["timeout"]) for request in node.requests)
+    assert first <= 2 < second
