@@ -197,3 +197,32 @@ def test_forked_child_can_use_the_async_client_of_its_parent(path: Path) -> None
         return found
 
     assert asyncio.run(list_keys()) == ["a", "b"]
+
+
+@pytest.mark.parametrize("call", ["list", "count", "delete_prefix"])
+async def test_range_calls_page_through_expired_keys_and_keep_fencing_tokens_and_events(
+    db: AsyncClient, clock: ShiftedClock, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    monkeypatch.setattr("kvstore.backends.file.listing.LIST_LIMIT_MAX", 3)
+    monkeypatch.setattr("kvstore.backends.file.listing.COUNTED_ROWS_MAX", 3)
+    expiring, lasting = [f"a{number}" for number in range(7)], [f"b{number}" for number in range(7)]
+    async with db.lock("l") as lock:
+        stale = lock.fenced
+    async with db.lock("l") as lock:
+        for key in expiring + lasting:
+            await db.put(key, "", ttl=60 if key in expiring else None, fence=lock if key.endswith("1") else None)
+    async with db.watch() as watch:
+        clock.wall_shift_ms = 61_000
+        if call == "list":
+            assert [entry.key async for entry in db.list(reverse=True)] == lasting[::-1]
+        elif call == "count":
+            assert await db.count() == len(lasting)
+        assert await db.delete_prefix("", all=True) == len(lasting)
+        events = [await anext(watch) for _ in expiring + lasting]
+    expected = dict.fromkeys(expiring, "expire") | dict.fromkeys(lasting, "delete")
+    assert {event.key: event.kind for event in events} == expected
+    clock.wall_shift_ms = 0
+    assert await db.count() == 0
+    for key in ("a1", "b1"):
+        with pytest.raises(kvstore.ConditionFailed):
+            await db.put(key, "", fence=stale)
