@@ -107,7 +107,7 @@ def merge_by_key(
     rows_by_node = {node_id: {row.key: row for row in block.rows} for node_id, block in blocks.items() if suspects}
     outvoted = Counter[int]()
     differing = 0
-    for key in filter(covered.__contains__, suspects):
+    for key in sorted(filter(covered.__contains__, suspects)):
         held = {node: blocks[node].ballots.get(key, NONE) for node in topology.replicas_of(key) if node in blocks}
         ballot = shared_ballot(held, topology.majority, topology.votes_of(key)) if is_strong else _newest(held.values())
         if ballot is None:

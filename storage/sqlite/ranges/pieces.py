@@ -67,7 +67,7 @@ async def fit_to_limits(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> tupl
     Return that record's key, or None if the range does not reach a limit. Also return how many records up to that point
     are not dead, and the total size of their values.
     """
-    not_dead = f"{_IN_RANGE} AND {_class_sql(query.wants_fenced_keys)} {_order(keys)} LIMIT ?5"
+    not_dead = f"{_IN_RANGE} AND NOT {_conditions(query.wants_fenced_keys)[1]} {_order(keys)} LIMIT ?5"
     sql = (
         f"SELECT count(*), {_joined('key')}, group_concat(size) "
         f"FROM (SELECT key, ifnull(length(value), 0) AS size {not_dead})"
@@ -85,8 +85,36 @@ async def fit_to_limits(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> tupl
 
 async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece:
     """Read all rows in `keys` as the query describes, ignoring its limits. Raises StorageError for a corrupt row."""
-    sql = _piece_sql(query.slices, query.wants_fenced_keys, query.wants_ballots, query.wants_rows, query.bytes_max > 0)
-    groups = await fetch(sql, (keys.start, keys.end, query.dead_until_ms, query.live_after_ms))
+    piece = None if query.wants_rows else await read_plain_piece(fetch, keys, query)
+    if piece is None:
+        parameters = (keys.start, keys.end, query.dead_until_ms, query.live_after_ms)
+        piece = _piece_of(await fetch(_piece_sql(*_shape_of(query)), parameters), keys, query)
+    return piece
+
+
+async def read_plain_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece | None:
+    """Read a piece with a query that is twice as fast as the general one, but works only for the usual rows.
+
+    Return None if a row is undecided, if a value could take the block to its `bytes_max`, or if the query wants rows
+    and a row is not live.
+    """
+    if query.wants_ballots:
+        return None
+    size_limit = query.bytes_max // query.limit if query.bytes_max else UNLIMITED
+    parameters = (keys.start, keys.end, query.dead_until_ms, query.live_after_ms, size_limit)
+    groups = await fetch(_plain_piece_sql(*_shape_of(query)), parameters)
+    if any(scanned != live + (0 if query.wants_rows else dead) for dead, _, scanned, _, _, _, _, live, *_ in groups):
+        return None
+    return _piece_of([group[1:] for group in groups], keys, query)
+
+
+def _shape_of(query: RangeQuery) -> tuple[int, bool, bool, bool, bool]:
+    """Return the fields of a query that its SQL depends on."""
+    return query.slices, query.wants_fenced_keys, query.wants_ballots, query.wants_rows, query.bytes_max > 0
+
+
+def _piece_of(groups: Sequence[SqlRow], keys: KeyRange, query: RangeQuery) -> Piece:
+    """Decode the result of a piece's query, which has one row for each slice of the key hash."""
     block = RangeBlock()
     bounds: list[bytes] = []
     first_expiry_ms = UNLIMITED
@@ -106,42 +134,72 @@ async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece:
                 block.rows += _verified_rows(columns[4:])
     except (ValueError, TypeError, struct.error, msgspec.DecodeError) as error:
         raise _corrupt_range(keys) from error
-    if len(groups) > 1 or keys.reverse:
-        block.rows.sort(key=key_of, reverse=keys.reverse)
+    block.rows.sort(key=key_of, reverse=keys.reverse)  # SQLite does not promise the order of an aggregate's input.
     return Piece(block, min(bounds, default=None), max(bounds, default=None), first_expiry_ms)
 
 
-def _class_sql(wants_fenced_keys: bool) -> str:
-    """Return the SQL expression for the class of a row: _DEAD, _LIVE or _UNDECIDED. It never loads the value.
+def _conditions(wants_fenced_keys: bool) -> tuple[str, str]:
+    """Return the SQL conditions for a live row and for a dead row. Neither loads the value.
 
     The checksum of a dead row is not verified. A row whose columns contradict each other is therefore undecided, and
     the read of its key finds the corruption.
     """
-    return f"""CASE
-        {f"WHEN fences IS NOT NULL THEN {_UNDECIDED}" if wants_fenced_keys else ""}
-        WHEN typeof(value) = 'null' THEN CASE value_checksum WHEN 0 THEN {_DEAD} ELSE {_UNDECIDED} END
-        WHEN typeof(value) <> 'blob' OR content_type = x'{INTENT_TYPE.encode().hex()}' THEN {_UNDECIDED}
-        WHEN expires_at_ms = 0 THEN {_LIVE}
-        WHEN expires_at_ms <= ?3 THEN {_DEAD}
-        WHEN expires_at_ms > ?4 THEN {_LIVE}
-        ELSE {_UNDECIDED} END"""
+    unfenced = " AND fences IS NULL" if wants_fenced_keys else ""
+    has_value = f"typeof(value) = 'blob' AND content_type <> x'{INTENT_TYPE.encode().hex()}'"
+    is_tombstone = "value_checksum = 0 AND typeof(value) = 'null'"
+    return (
+        f"({has_value} AND (expires_at_ms = 0 OR expires_at_ms > ?4){unfenced})",
+        f"(({is_tombstone} OR expires_at_ms BETWEEN 1 AND ?3 AND {has_value}){unfenced})",
+    )
+
+
+def _summary_columns(slices: int) -> list[str]:
+    return [
+        "0 AS slice" if slices == 1 else f"(place * {slices}) >> {HASH_BITS} AS slice",
+        "count(*), min(key), max(key)",
+        *(f"sum(ballot % {inner} * (place + 1) % {outer})" for inner, outer in DIGEST_PRIMES),
+    ]
+
+
+def _row_columns(size: str, condition: str, fenced: str) -> list[str]:
+    """Return the columns that _verified_rows() decodes, apart from the values. The last two arguments are filters."""
+    numbers = [f"group_concat({column}) {condition}" for column in (*_HEADER_NUMBERS, size)]
+    fences = [_joined("key", fenced), f"group_concat(hex(fences)) {fenced}"]
+    return [_joined("key", condition), _joined("content_type", condition), *numbers, *fences]
+
+
+@cache
+def _plain_piece_sql(slices: int, wants_fenced_keys: bool, _: bool, wants_rows: bool, wants_values: bool) -> str:
+    """Return a query with the number of dead rows, followed by the columns of _piece_sql()."""
+    is_live, is_dead = _conditions(wants_fenced_keys)
+    results = [
+        f"count(*) FILTER (WHERE {is_dead})",
+        *_summary_columns(slices),
+        f"count(*) FILTER (WHERE {is_live} AND length(value) < ?5)",
+        "min(expires_at_ms) FILTER (WHERE expires_at_ms AND expires_at_ms > ?4)",
+        "max(expires_at_ms) FILTER (WHERE expires_at_ms AND expires_at_ms <= ?3)",
+        "NULL, NULL, NULL, NULL",
+    ]
+    if wants_rows:
+        results += _row_columns("length(value)", "", "FILTER (WHERE fences IS NOT NULL)")
+        results += [_joined("value", "FILTER (WHERE length(value) < ?5)", separator=b"")] if wants_values else []
+    return f"SELECT {', '.join(results)} {_IN_RANGE} {'' if slices == 1 else 'GROUP BY slice'}"
 
 
 @cache
 def _piece_sql(slices: int, wants_fenced_keys: bool, wants_ballots: bool, wants_rows: bool, wants_values: bool) -> str:
-    """Return the query for a piece, which has one result row for each slice of the key hash.
+    """Return the general query for a piece.
 
-    The LIMIT keeps SQLite from merging the two queries, which would compute the class again for each aggregate.
+    The LIMIT keeps SQLite from merging the two queries, which would compute a row's class again for each aggregate.
     """
-    row_class = _class_sql(wants_fenced_keys)
+    is_live, is_dead = _conditions(wants_fenced_keys)
+    row_class = f"CASE WHEN {is_live} THEN {_LIVE} WHEN {is_dead} THEN {_DEAD} ELSE {_UNDECIDED} END"
     live = f"FILTER (WHERE class = {_LIVE})"
     undecided = f"FILTER (WHERE class = {_UNDECIDED})"
     has_record = "FILTER (WHERE ballot <> 0)"
     selected = ["key", "place", "ballot", "expires_at_ms", "length(value) AS size", f"{row_class} AS class"]
     results = [
-        "0" if slices == 1 else f"(place * {slices}) >> {HASH_BITS}",
-        "count(*), min(key), max(key)",
-        *(f"sum(ballot % {inner} * (place + 1) % {outer})" for inner, outer in DIGEST_PRIMES),
+        *_summary_columns(slices),
         f"count(*) {live}",
         f"min(expires_at_ms) FILTER (WHERE expires_at_ms AND class = {_LIVE})",
         f"max(expires_at_ms) FILTER (WHERE expires_at_ms AND class = {_DEAD})",
@@ -152,15 +210,12 @@ def _piece_sql(slices: int, wants_fenced_keys: bool, wants_ballots: bool, wants_
     results += [_joined("key", has_record), signed_ballots] if wants_ballots else ["NULL, NULL"]
     if wants_rows:
         selected += ["promised", "origin", "weak", "value_checksum", "checksum", "content_type", "fences"]
-        results += [_joined("key", live), _joined("content_type", live)]
-        results += [f"group_concat({column}) {live}" for column in (*_HEADER_NUMBERS, "size")]
-        fenced = f"FILTER (WHERE fences IS NOT NULL AND class = {_LIVE})"
-        results += [_joined("key", fenced), f"group_concat(hex(fences)) {fenced}"]
+        results += _row_columns("size", live, f"FILTER (WHERE fences IS NOT NULL AND class = {_LIVE})")
         if wants_values:
             selected.append("CASE WHEN expires_at_ms = 0 OR expires_at_ms > ?4 THEN value END AS value")
             results.append(_joined("value", live, separator=b""))
     rows = f"SELECT {', '.join(selected)} {_IN_RANGE} ORDER BY key LIMIT {UNLIMITED}"
-    return f"SELECT {', '.join(results)} FROM ({rows}) {'' if slices == 1 else 'GROUP BY 1'}"
+    return f"SELECT {', '.join(results)} FROM ({rows}) {'' if slices == 1 else 'GROUP BY slice'}"
 
 
 def _verified_rows(columns: Sequence[Any]) -> list[LiveRow]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
-from kvstore.storage.sqlite.ranges.pieces import Fetch, Piece, fit_to_limits, key_at, read_piece
+from kvstore.storage.sqlite.ranges.pieces import Fetch, Piece, fit_to_limits, key_at, read_piece, read_plain_piece
 from kvstore.storage.sqlite.ranges.summary_cache import SummaryCache
 
 PIECE_ROWS = 4_096
@@ -27,6 +27,8 @@ class RangeScanner:
 
     async def read(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         """Return the block for a query. Raises StorageError."""
+        if query.limit and (dense := await _read_dense_block(fetch, query)) is not None:
+            return dense
         block = RangeBlock()
         keys = query.keys
         last = None
@@ -82,6 +84,18 @@ class RangeScanner:
             if interval is not None:
                 self.cache.store(interval, piece)
         return piece
+
+
+async def _read_dense_block(fetch: Fetch, query: RangeQuery) -> RangeBlock | None:
+    """Return the block if the next `limit` rows are all live, which saves searching for its end, and otherwise None."""
+    if query.wants_ballots or query.limit > min(PIECE_ROWS, query.scan_max):
+        return None
+    last = await key_at(fetch, query.keys, query.limit - 1)
+    piece = await read_plain_piece(fetch, query.keys if last is None else query.keys.through(last), query)
+    if piece is None or piece.block.scanned != sum(live for _, _, live, _ in piece.block.summaries.values()):
+        return None
+    piece.block.last = last
+    return piece.block
 
 
 def _is_cacheable(query: RangeQuery) -> bool:

@@ -69,14 +69,15 @@ async def write(engine, records):
     await engine.write(StorageBatch(states))
 
 
-@pytest.mark.parametrize(("dead_share", "keeps_nul_bytes"), [(0.1, True), (0.5, False), (0.97, True)])
+@pytest.mark.parametrize(("dead_share", "keeps_nul_bytes"), [(0.0, True), (0.1, True), (0.5, False), (0.97, True)])
 async def test_blocks_match_the_rules_while_rows_change(database, monkeypatch, dead_share, keeps_nul_bytes):
     monkeypatch.setattr(scanner, "PIECE_ROWS", 16)
     monkeypatch.setattr(scanner, "UNDECIDED_MAX", len(KEYS))
     monkeypatch.setattr(summary_cache, "ROWS_MIN", 4)
     if not keeps_nul_bytes:
         monkeypatch.setattr(pieces, "concatenates_nul_bytes", lambda: False)
-        monkeypatch.setattr(pieces, "_piece_sql", pieces._piece_sql.__wrapped__)
+        for name in ("_piece_sql", "_plain_piece_sql"):
+            monkeypatch.setattr(pieces, name, getattr(pieces, name).__wrapped__)
     rng = random.Random(dead_share)
     records = {key: random_record(rng, dead_share) for key in KEYS}
     await write(database, records)

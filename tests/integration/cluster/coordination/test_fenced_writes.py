@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from kvstore.cluster.coordination.granted_fences import GrantedFences
-from kvstore.cluster.coordination.reading.listing import AFTER_INTERNAL_KEYS
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.locks.outcomes import LockGranted
 from kvstore.cluster.model.locks.state import LockState, encode, lock_key
 from kvstore.cluster.model.requests import (
