@@ -14,10 +14,7 @@ Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 
 REGISTER_PREFIX = b"\0"
 """The first byte of every internal key, such as the key of a lock. Application keys cannot contain this byte."""
-FIRST_USER_KEY = b"\x01"
-"""All internal keys sort below this key, and no application key does."""
-TOKENS_KEY = REGISTER_PREFIX + b"tokens"
-"""The internal key that stores the access tokens. Every node that requires authentication polls this key."""
-
 AFTER_INTERNAL_KEYS = REGISTER_PREFIX + b"\xff"
 """A key that sorts after all internal keys and before all application keys. Keys are UTF-8, so none contains 0xFF."""
+TOKENS_KEY = REGISTER_PREFIX + b"tokens"
+"""The internal key that stores the access tokens. Every node that requires authentication polls this key."""

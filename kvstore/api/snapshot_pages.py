@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnOutcome, intent_of, txn_record_of
-from kvstore.cluster.model.keys import FIRST_USER_KEY
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.record import INTENT_TYPE
 
@@ -51,7 +51,7 @@ class SnapshotIntentResolver:
         snapshot_ms = self._snapshot_ms
         resolved = [
             entry  # Nearly all entries are live values of application keys, so they pass without a function call.
-            if entry.key >= FIRST_USER_KEY
+            if entry.key >= AFTER_INTERNAL_KEYS
             and entry.value is not None
             and entry.content_type != INTENT_TYPE
             and not 0 < entry.expires_at_ms <= snapshot_ms

@@ -33,13 +33,15 @@ from kvstore.storage.engine import (
     StorageBatch,
     StorageError,
 )
-from kvstore.storage.ranges import RangeBlock, RangeQuery, overlay, with_ballots
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import FLUSH_AFTER_S, CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
+from kvstore.storage.sqlite.ranges.pieces import key_at
+from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 from kvstore.storage.sqlite.reader import SqliteReader
 from kvstore.storage.sqlite.scrub import scrub_step
@@ -97,6 +99,7 @@ class SqliteEngine:
         self.leaves: dict[int, int] = {}
         self._journal = StateJournal({}, 0, JournalSlots())
         self._ranges = RangeScanner()
+        self._preparer = SummaryPreparer(partial(SqliteEngine.read_range, self), self._has_more_rows)
         self._jitter = 1.0
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""
@@ -236,12 +239,16 @@ class SqliteEngine:
             with contextlib.suppress(RetryableWriteError):
                 await self.flush_journal()
         fetch = self._usable_reader().fetch_step
+        self._preparer.slices = query.slices
         if not self._journal.is_write_blocked:
             return await self._ranges.read(fetch, query)
         journalled = {key: state.record for key, state in self._journal.all().items()}
         block = await self._ranges.read(fetch, with_ballots(query))
         overlay(block, journalled, query)
         return block
+
+    async def _has_more_rows(self, keys: KeyRange, count: int) -> bool:
+        return await key_at(self._usable_reader().fetch_step, keys, count) is not None
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """Return all overwritten weak writes that are stored for proposing again, by (key, version)."""
@@ -364,6 +371,7 @@ class SqliteEngine:
     async def _close(self) -> None:
         if self._thread is None:
             return
+        self._preparer.stop()
         if self._flush_timer is not None:
             self._flush_timer.cancel()
         if self._in_flight is not None:
@@ -398,6 +406,8 @@ class SqliteEngine:
             self.metadata.update(batch.metadata)
             self._ranges.cache.invalidate(chain((key for key, _ in chain(plan.flushed, plan.direct)), batch.drop))
             self._journal.on_committed(plan)
+            if self._closing is None:
+                self._preparer.note(batch.states)
             if plan.obsolete_up_to:
                 self._journal.scale_to(self._directory.pages_in_database())
             self._schedule_idle_flush()

@@ -153,7 +153,7 @@ class SqliteReader:
         entries: list[ScanEntry] = []
         value_bytes = 0
         while True:
-            rows = await self._fetch_step(sql, (start, end_bound, *limits))
+            rows = await self.fetch_step(sql, (start, end_bound, *limits))
             for row in rows:
                 state = state_of(row)
                 size = row[SIZE]
@@ -170,7 +170,8 @@ class SqliteReader:
                 return ScanPage(entries, complete=True)
             start = successor(rows[-1][0])
 
-    async def _fetch_step(self, sql: str, parameters: tuple[bytes | int, ...]) -> list[SqlRow]:
+    async def fetch_step(self, sql: str, parameters: tuple[bytes | int, ...]) -> list[SqlRow]:
+        """Run one query of a scan, whose first parameter is where it starts. Raises StorageError."""
         try:
             return await self._scans.fetch(self._for_indexes(sql), parameters)
         except sqlite3.Error as error:
@@ -178,17 +179,13 @@ class SqliteReader:
             error_type = CorruptPages if is_malformed(error) else StorageError
             raise error_type(f"Listing failed for the records starting at {start}: {error}.") from error
 
-    async def fetch_step(self, sql: str, parameters: tuple[bytes | int, ...]) -> list[SqlRow]:
-        """Run one query of a scan, whose first parameter is where it starts. Raises StorageError."""
-        return await self._fetch_step(sql, parameters)
-
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """Return all overwritten weak writes that are stored for proposing again, by (key, version).
 
         Raises StorageError if one of them is corrupt.
         """
         displaced: dict[tuple[bytes, int], Record] = {}
-        for row in await self._fetch_step(schema.SELECT_DISPLACED, ()):
+        for row in await self.fetch_step(schema.SELECT_DISPLACED, ()):
             state = state_of(row)
             if isinstance(state, CorruptState) or state.record is None:
                 reason = state.reason if isinstance(state, CorruptState) else "its record has no ballot"
@@ -198,12 +195,12 @@ class SqliteReader:
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
         """Return up to `limit` keys that sort after `after`, in byte order."""
-        return [key for (key,) in await self._fetch_step(schema.KEYS, (after, limit))]
+        return [key for (key,) in await self.fetch_step(schema.KEYS, (after, limit))]
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """Return the keys with large values among the rows after the rowid `cursor`, and the last rowid examined."""
-        ((last, count),) = await self._fetch_step(schema.NEXT_ROWIDS, (cursor, rows_max))
-        found = await self._fetch_step(schema.LARGE_KEYS, (cursor, last, bytes_max)) if count else []
+        ((last, count),) = await self.fetch_step(schema.NEXT_ROWIDS, (cursor, rows_max))
+        found = await self.fetch_step(schema.LARGE_KEYS, (cursor, last, bytes_max)) if count else []
         return [key for (key,) in found if type(key) is bytes], last if count == rows_max else None
 
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
@@ -212,7 +209,7 @@ class SqliteReader:
         after = after or (start - 1, b"")
         while True:
             step = min(limit - len(rows), KEYS_PER_STEP)
-            found = await self._fetch_step(schema.ROWS_BY_HASH, (max(start, after[0]), end, step + 1, *after))
+            found = await self.fetch_step(schema.ROWS_BY_HASH, (max(start, after[0]), end, step + 1, *after))
             rows += [summarize_row(row[1:]) for row in found[:step] if _has_correct_hash(row)]
             if len(found) <= step:
                 return RowPage(rows, complete=True)
@@ -225,7 +222,7 @@ class SqliteReader:
 
         Hashes are uniformly distributed, so the first rows of the range are a fair sample.
         """
-        ((rows, values, size, last),) = await self._fetch_step(schema.ESTIMATE_SIZE, (start, end, SAMPLE_ROWS))
+        ((rows, values, size, last),) = await self.fetch_step(schema.ESTIMATE_SIZE, (start, end, SAMPLE_ROWS))
         scale = 1 if rows < SAMPLE_ROWS else (end - start) / (last + 1 - start)
         return round(values * scale), round(size * scale)
 
@@ -234,13 +231,11 @@ class SqliteReader:
     ) -> list[tuple[bytes, int]]:
         """Return (key, expiry time) for keys with the prefix that expire between `from_ms` and `until_ms`."""
         bounds = max(prefix, successor(after)), prefix + b"\xff"  # Keys are UTF-8, which never contains 0xFF.
-        return [
-            (row[0], row[1]) for row in await self._fetch_step(schema.EXPIRING, (*bounds, from_ms, until_ms, limit))
-        ]
+        return [(row[0], row[1]) for row in await self.fetch_step(schema.EXPIRING, (*bounds, from_ms, until_ms, limit))]
 
     async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int) -> list[bytes]:
         """Return up to `limit` keys with hashes in [start, end) that garbage collection may purge."""
-        found = await self._fetch_step(schema.PURGEABLE, (start, end, ballot_max, expired_before_ms, limit))
+        found = await self.fetch_step(schema.PURGEABLE, (start, end, ballot_max, expired_before_ms, limit))
         return [row[1] for row in found if _has_correct_hash(row)]
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
@@ -249,7 +244,7 @@ class SqliteReader:
         corrupt: dict[int, str] = {}
         value_bytes = 0
         while True:
-            found = await self._fetch_step(schema.SELECT_HINTS, (after, HINTS_PER_STEP))
+            found = await self.fetch_step(schema.SELECT_HINTS, (after, HINTS_PER_STEP))
             for row in found:
                 if len(hints) >= limit or (hints and value_bytes >= value_bytes_max):
                     return HintPage(hints, complete=False, corrupt=corrupt)

@@ -24,7 +24,7 @@ from tempfile import mkstemp
 from msgspec import DecodeError, Struct, field, msgpack
 
 from kvstore.api.platforms import IS_POSIX
-from kvstore.cluster.model.keys import FIRST_USER_KEY
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.storage.fsync import sync_parent_directories
@@ -90,7 +90,7 @@ class BackupTrailer(Struct, tag="tail"):
         """Update the backup's totals and maximum values to include more entries, which are in key order."""
         self.version = max([self.version, *[entry.version for entry in entries]])
         self.fence = max([self.fence, *[max(entry.fences.values()) for entry in entries if entry.fences]])
-        internal = bisect_left(entries, FIRST_USER_KEY, key=entry_key)
+        internal = bisect_left(entries, AFTER_INTERNAL_KEYS, key=entry_key)
         for entry in entries[:internal]:
             if entry.key.startswith(_LOCKS):
                 self.fence = max(self.fence, state.decode(entry.value).fence)

@@ -100,10 +100,10 @@ async def read_plain_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> P
     """
     if query.wants_ballots:
         return None
-    size_limit = query.bytes_max // query.limit if query.bytes_max else UNLIMITED
+    size_limit = query.bytes_max // query.limit if query.bytes_max else 1
     parameters = (keys.start, keys.end, query.dead_until_ms, query.live_after_ms, size_limit)
     groups = await fetch(_plain_piece_sql(*_shape_of(query)), parameters)
-    if any(scanned != live + (0 if query.wants_rows else dead) for dead, _, scanned, _, _, _, _, live, *_ in groups):
+    if any(scanned != live + dead for dead, _, scanned, _, _, _, _, live, *_ in groups):
         return None
     return _piece_of([group[1:] for group in groups], keys, query)
 
@@ -156,7 +156,7 @@ def _conditions(wants_fenced_keys: bool) -> tuple[str, str]:
 def _summary_columns(slices: int) -> list[str]:
     return [
         "0 AS slice" if slices == 1 else f"(place * {slices}) >> {HASH_BITS} AS slice",
-        "count(*), min(key), max(key)",
+        f"count(*), (SELECT min(key) {_IN_RANGE}), (SELECT max(key) {_IN_RANGE})",
         *(f"sum(ballot % {inner} * (place + 1) % {outer})" for inner, outer in DIGEST_PRIMES),
     ]
 
@@ -173,9 +173,9 @@ def _plain_piece_sql(slices: int, wants_fenced_keys: bool, _: bool, wants_rows: 
     """Return a query with the number of dead rows, followed by the columns of _piece_sql()."""
     is_live, is_dead = _conditions(wants_fenced_keys)
     results = [
-        f"count(*) FILTER (WHERE {is_dead})",
+        "0" if wants_rows else f"count(*) FILTER (WHERE {is_dead})",
         *_summary_columns(slices),
-        f"count(*) FILTER (WHERE {is_live} AND length(value) < ?5)",
+        f"count(*) FILTER (WHERE {is_live} AND {'length(value) < ?5' if wants_values else '?5'})",
         "min(expires_at_ms) FILTER (WHERE expires_at_ms AND expires_at_ms > ?4)",
         "max(expires_at_ms) FILTER (WHERE expires_at_ms AND expires_at_ms <= ?3)",
         "NULL, NULL, NULL, NULL",

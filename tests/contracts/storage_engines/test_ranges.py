@@ -105,11 +105,11 @@ async def test_overlay_gives_the_block_of_the_replaced_records():
         assert comparable(block) == comparable(expected_block(stored | replacements, query))
 
 
-async def test_unchanged_tombstones_are_read_only_once(database, monkeypatch):
-    await write(database, {b"k/%05d" % n: Record(n + 1, n + 1, False, None) for n in range(9_000)})
+@pytest.mark.parametrize(("value", "expires_at_ms"), [(None, 0), (b"value", 10)])
+async def test_listing_does_not_read_the_rows_of_a_mass_deletion(database, monkeypatch, value, expires_at_ms):
     await write(database, {b"k/last": Record(1, 1, False, b"value")})
-    query = RangeQuery(ALL_KEYS, limit=1, wants_rows=True)
-    first = await database.read_range(query)
+    await write(database, {b"k/%05d" % n: Record(n + 1, n + 1, False, value, "", expires_at_ms) for n in range(9_000)})
+    await database._preparer._task
     rows_read = []
 
     async def counting(*arguments):
@@ -118,9 +118,10 @@ async def test_unchanged_tombstones_are_read_only_once(database, monkeypatch):
         return piece
 
     monkeypatch.setattr(scanner, "read_piece", counting)
-    assert await database.read_range(query) == first
-    assert [row.key for row in first.rows] == [b"k/last"]
-    assert sum(rows_read) < scanner.PIECE_ROWS
+    block = await database.read_range(RangeQuery(ALL_KEYS, 1, wants_rows=True, dead_until_ms=10, live_after_ms=10))
+    assert [row.key for row in block.rows] == [b"k/last"]
+    assert block.scanned == 9_001
+    assert sum(rows_read) == 1
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,107 @@
+"""Computes the summaries of key ranges in the background after many of their keys were deleted or given a TTL.
+
+Without a cached summary, the first listing behind a million dead keys would have to read all of them, which takes more
+than a second. The work done here is at most a fixed multiple of the number of such writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+from kvstore.storage.engine import StorageError
+from kvstore.storage.ranges import END_OF_KEYS, UNLIMITED, KeyRange, RangeBlock, RangeQuery
+from kvstore.storage.record import ReplicaState
+
+KEYS_MIN = 4_096
+"""Fewer deleted or expiring keys than this are cheap enough to read when a listing meets them."""
+STEP_KEYS = 8_192
+"""While neighbouring keys are being deleted, as by a prefix delete, they are summarized after this many writes."""
+QUIET_S = 0.2
+"""Scattered keys are summarized once no further key has been deleted or given a TTL for this long."""
+ROWS_PER_KEY = 2
+"""The most rows that are read for each key that was deleted or given a TTL."""
+
+
+@dataclass(slots=True)
+class _Writes:
+    """The number of keys that were deleted or given a TTL, and the lowest and the highest of them."""
+
+    count: int = 0
+    low: bytes = END_OF_KEYS
+    high: bytes = b""
+
+    def add(self, count: int, low: bytes, high: bytes) -> None:
+        self.count += count
+        self.low = min(self.low, low)
+        self.high = max(self.high, high)
+
+    @property
+    def keys(self) -> KeyRange:
+        return KeyRange(self.low, self.high + b"\0")
+
+
+class SummaryPreparer:
+    """Follows the committed writes, and reads the ranges that may have filled with dead keys so that they are cached."""
+
+    def __init__(
+        self,
+        read_range: Callable[[RangeQuery], Awaitable[RangeBlock]],
+        has_more_rows: Callable[[KeyRange, int], Awaitable[bool]],
+    ) -> None:
+        """`has_more_rows(keys, count)` says whether the table has more than `count` rows in a range."""
+        self._read_range = read_range
+        self._has_more_rows = has_more_rows
+        self.slices = 1
+        """The number of slices that the summaries need. The engine sets it to that of the last query."""
+        self._recent = _Writes()
+        self._since_quiet = _Writes()
+        self._task: asyncio.Task[None] | None = None
+
+    def note(self, states: Mapping[bytes, ReplicaState]) -> None:
+        """Take note of committed key states. Internal keys, which begin with a NUL byte, are ignored."""
+        keys = [
+            key
+            for key, state in states.items()
+            if (record := state.record) is not None and (record.value is None or record.expires_at_ms) and key[0]
+        ]
+        if keys:
+            for writes in (self._recent, self._since_quiet):
+                writes.add(len(keys), min(keys), max(keys))
+            if self._task is None and self._since_quiet.count >= KEYS_MIN:
+                self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def stop(self) -> None:
+        """Cancel the work in progress, because the engine is closing."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        with suppress(StorageError):  # A listing will meet the same error, and report it.
+            while self._since_quiet.count >= KEYS_MIN:
+                count_before = self._since_quiet.count
+                await asyncio.sleep(QUIET_S)
+                if self._since_quiet.count == count_before:
+                    writes, self._since_quiet, self._recent = self._since_quiet, _Writes(), _Writes()
+                    await self._summarize(writes)
+                elif self._recent.count >= STEP_KEYS:
+                    writes, self._recent = self._recent, _Writes()
+                    if not await self._has_more_rows(writes.keys, ROWS_PER_KEY * writes.count):
+                        await self._summarize(writes)
+        self._task = None
+
+    async def _summarize(self, writes: _Writes) -> None:
+        """Read a range as if all its TTLs had run out. The summaries then become usable when they really have."""
+        keys = writes.keys
+        rows_left = ROWS_PER_KEY * writes.count
+        while rows_left > 0:
+            query = RangeQuery(
+                keys, 0, 0, rows_left, slices=self.slices, dead_until_ms=UNLIMITED, live_after_ms=UNLIMITED
+            )
+            block = await self._read_range(query)
+            if block.last is None:
+                return
+            rows_left -= block.scanned
+            keys = keys.after(block.last)
