@@ -44,7 +44,7 @@ class _Writes:
 
 
 class SummaryPreparer:
-    """Follows the committed writes, and reads the ranges that may have filled with dead keys so that they are cached."""
+    """Follows the committed writes, and caches the summaries of ranges that may have filled with dead keys."""
 
     def __init__(
         self,
