@@ -54,6 +54,12 @@ T = TypeVar("T")
 IDLE_S = 0.02
 """If nothing was committed for this long, journalled writes are copied to their table rows in a separate transaction.
 """
+BULK_KEYS = 8_192
+FLUSH_AFTER_BULK_S = 0.25
+"""A journal with at least BULK_KEYS keys is flushed after this long without a new entry.
+
+The work that a bulk load leaves behind then does not slow down the listings and writes that follow it.
+"""
 JITTER_MIN = 0.6
 """The lower bound of a per-node random factor that scales how often journalled writes are flushed to the table.
 
@@ -103,6 +109,10 @@ class SqliteEngine:
         self._jitter = 1.0
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""
+        self._write_turn = asyncio.Lock()
+        """Makes writers take turns, so that the many transactions of a journal flush do not hold up other writes."""
+        self._flush_turn = asyncio.Lock()
+        """Lets only one of the tasks that need a journal flush queue a transaction at a time."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._flush_task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
@@ -159,10 +169,11 @@ class SqliteEngine:
     async def write(self, batch: StorageBatch) -> None:
         """Commit a batch as one durable transaction, after any journal flush transaction that is in progress."""
         self._usable_reader()
-        while self._in_flight is not None:  # A journal flush is in progress.
-            await asyncio.shield(self._in_flight)
+        async with self._write_turn:
+            while self._in_flight is not None:  # The caller of this transaction was cancelled.
+                await asyncio.shield(self._in_flight)
             self._usable_reader()
-        await self._transact(batch)
+            await self._transact(batch)
 
     async def _transact(self, batch: StorageBatch) -> None:
         """Commit a batch in the writer thread. The caller must ensure that no other transaction is in progress."""
@@ -213,7 +224,9 @@ class SqliteEngine:
         for _ in range(2):  # Finish the flush in progress, then flush the states that arrived since it began.
             self._journal.request_flush()
             while self._journal.is_flushing:
-                await write(StorageBatch())
+                async with self._flush_turn:
+                    if self._journal.is_flushing:
+                        await write(StorageBatch())
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
@@ -416,7 +429,7 @@ class SqliteEngine:
 
     def _schedule_idle_flush(self) -> None:
         if self._flush_timer is None and self._closing is None and not self._journal.is_empty:
-            after_s = FLUSH_AFTER_S * self._jitter
+            after_s = (FLUSH_AFTER_BULK_S if len(self._journal) >= BULK_KEYS else FLUSH_AFTER_S) * self._jitter
             last = self._journal.last
             self._flush_timer = asyncio.get_running_loop().call_later(after_s, self._flush_if_idle, last)
 
@@ -436,10 +449,11 @@ class SqliteEngine:
         self._journal.request_flush()
         with contextlib.suppress(StorageError):
             while self._journal.is_flushing:
-                before = self.commit_sequence
+                idle_at = self.commit_sequence
                 await asyncio.sleep(IDLE_S)
-                if self.commit_sequence == before:
+                while self._journal.is_flushing and self.commit_sequence == idle_at:
                     await self._write_rows(StorageBatch())
+                    idle_at += 1
 
     def _on_repair_finished(self, outcome: int | BaseException) -> None:
         self._ranges.cache.clear()
