@@ -17,6 +17,7 @@ from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.hints import BYTES_MAX, HintedHandoff
 from kvstore.cluster.coordination.reading.listing import KeyLister
+from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
@@ -160,6 +161,7 @@ class NodeComponents(ABC):
         self.health = NodeHealth(self._on_healthy)
         self.peer_health = PeerHealth(self._transport.is_alive, self.node_id, self.health)
         self.trees = HashTrees(self._topology().partitions, self._engine.leaves)
+        self._engine.expect_range_slices(slices_of_digests(self._topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self._engine.metadata)
         self.replica = Replica(
             self._engine,

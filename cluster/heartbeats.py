@@ -52,7 +52,6 @@ class Heartbeats:
         self._clock_monitor = clock_monitor
         self._clock = services.context.clock
         self._ballots = services.context.ballots
-        self._announced_expiry_ms = 0
         self._peer_health = services.context.peer_health
         self._transport = services.context.transport
         self._last_received_s: dict[int, float] = {}
@@ -97,16 +96,13 @@ class Heartbeats:
             await asyncio.sleep(FLUSH_DELAY_S)
 
     async def announce_expiry(self, expired_until_ms: int) -> None:
-        """Make the clocks of the live members catch up with a time up to which values were reported as expired.
+        """Make the clocks of the live members catch up with a time up to which a listing will skip expired values.
 
         A member that misses this heartbeat learns the time from the next heartbeat of any other member.
         """
-        ballots = self._ballots
-        if expired_until_ms > max(self._announced_expiry_ms, ballots.now_ms() - ballots.skew_max_ms):
-            ballots.catch_up(expired_until_ms)
-            peers = filter(self._transport.is_alive, self._peers)
-            await broadcast(self._transport, dict.fromkeys(peers, self._new_heartbeat()), 2 * HEARTBEAT_INTERVAL_S)
-            self._announced_expiry_ms = max(self._announced_expiry_ms, expired_until_ms)
+        self._ballots.catch_up(expired_until_ms)
+        peers = filter(self._transport.is_alive, self._peers)
+        await broadcast(self._transport, dict.fromkeys(peers, self._new_heartbeat()), 2 * HEARTBEAT_INTERVAL_S)
 
     def handle(self, heartbeat: Heartbeat, respond: Respond, token: int) -> None:
         """Record a peer's heartbeat, and reply at once with this node's own status."""

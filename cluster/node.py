@@ -17,6 +17,7 @@ import structlog
 from kvstore.cluster.assembly import CLOCK_CEILING, NodeComponents
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
 from kvstore.cluster.coordination.reading.at_least import read_at_least
+from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
 from kvstore.cluster.dispatch import Handler, RequestDispatcher
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
@@ -103,6 +104,7 @@ class ClusterNode(NodeComponents):
             self._commits.set_metadata(name, value)
         self._switch_topology(topology)
         self.context.epoch = topology.epoch
+        self._engine.expect_range_slices(slices_of_digests(topology))
         self._unprepared_puts.topology_changed()
         move = topology.last_change
         log.info(

@@ -259,6 +259,9 @@ class StorageEngine(Protocol):
         The checksums of all returned rows are verified. Raises StorageError if one of them is corrupt.
         """
 
+    def expect_range_slices(self, slices: int) -> None:
+        """Say which `slices` the coming range queries will have. The engine may use this to prepare for them."""
+
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """Return all overwritten weak writes that are stored for proposing again, by (key, version)."""
 

@@ -132,12 +132,12 @@ class RangeBlock(Struct, array_like=True, gc=False):
 def digest_of(key: bytes, ballot: int) -> tuple[int, int]:
     """Return what a record adds to a digest. `ballot` is negated for a dead record, which counts like any other.
 
-    Each half multiplies the ballot by the key's hash modulo a prime, because SQLite has no hash function. Two different
-    sets of records have the same digest with a probability of about 2^-60. One ballot never has two values, so the
-    digest does not need to cover the value.
+    SQLite has no hash function, so each half multiplies the ballot by the key's hash twice, modulo different primes.
+    One multiplication would not do, because the hashes of similar keys often have equal sums. This is not a
+    cryptographic hash. One ballot never has two values, so the digest does not need to cover the value.
     """
     factor = hash_of(key) + 1
-    first, second = (abs(ballot) % inner * factor % outer for inner, outer in DIGEST_PRIMES)
+    first, second = (abs(ballot) % inner * factor % outer * factor % inner for inner, outer in DIGEST_PRIMES)
     return first, second
 
 

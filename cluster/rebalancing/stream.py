@@ -111,7 +111,7 @@ class PartitionStream:
         self.checkpoint = (
             checkpoint if checkpoint.epoch == self._topology.epoch else StreamCheckpoint(self._topology.epoch)
         )
-        self.wait_reason = ""
+        self._wait_reasons: dict[int, str] = {}
         self._busy_lock = asyncio.Lock()
         """While clients are active, this lock lets only one block be copied at a time."""
 
@@ -137,9 +137,14 @@ class PartitionStream:
                 async with self._busy_lock if self._throttle.is_busy else nullcontext():
                     await self._transfer_block(partition)
                 self._services.commits.set_metadata(STREAMED, msgspec.msgpack.encode(self.checkpoint))
-                self.wait_reason = ""
+                self._wait_reasons.pop(partition, None)
         except _StreamBlocked as reason:
-            self.wait_reason = str(reason)
+            self._wait_reasons[partition] = str(reason)
+
+    @property
+    def wait_reason(self) -> str:
+        """Why the transfer of some partition is blocked, or an empty string if none is."""
+        return next(iter(self._wait_reasons.values()), "")
 
     def _is_responsible(self, partition: int) -> bool:
         """Return True if this node is the one that copies a moving partition.

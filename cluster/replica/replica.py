@@ -368,6 +368,11 @@ class Replica:
     async def read_range(self, query: RangeQuery) -> RangeReply | Unhealthy:
         """Return a block of this replica's committed records, or Unhealthy if the block covers a corrupt key."""
         try:
+            if query.dead_until_ms and self._commits.blocked_by is None:
+                # A write in progress may renew a value that the query counts as expired. That write may first have to
+                # wait for one commit of the ballot clock, and is then stored by a second commit.
+                for _ in range(2):
+                    await self._commits.wait(self._commits.ticket)
             while True:
                 repaired_before = self.restorer.repaired_count
                 block = await self._engine.read_range(query)

@@ -14,6 +14,8 @@ from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
@@ -252,13 +254,21 @@ class SqliteEngine:
             with contextlib.suppress(RetryableWriteError):
                 await self.flush_journal()
         fetch = self._usable_reader().fetch_step
-        self._preparer.slices = query.slices
         if not self._journal.is_write_blocked:
             return await self._ranges.read(fetch, query)
-        journalled = {key: state.record for key, state in self._journal.all().items()}
+        journalled = {key: state.record for key, state in self._journal.all().items() if start <= key < end}
+        last = None
+        if 0 < query.limit < len(journalled):  # The journal alone could take the block far beyond its limit.
+            last = sorted(journalled, reverse=query.keys.reverse)[query.limit - 1]
+            query = replace(query, keys=query.keys.through(last))
         block = await self._ranges.read(fetch, with_ballots(query))
         overlay(block, journalled, query)
+        block.last = block.last or last
         return block
+
+    def expect_range_slices(self, slices: int) -> None:
+        """Say how many slices the summaries that are computed in the background must have."""
+        self._preparer.slices = slices
 
     async def _has_more_rows(self, keys: KeyRange, count: int) -> bool:
         return await key_at(self._usable_reader().fetch_step, keys, count) is not None

@@ -42,9 +42,10 @@ too, so it must not change.
 def _purge_time(row: str = "") -> str:
     """Return the SQL expression for the Unix time in ms from which a row may be purged. `row` prefixes the columns.
 
-    The time is NULL for a row with fencing tokens, which is never purged.
+    The time is NULL for a row with fencing tokens, which is never purged. It leaves out the promise, so that raising a
+    promise on a full disk does not move an index entry.
     """
-    written_ms = f"(max({row}ballot, {row}promised) >> {COUNTER_BITS + NODE_ID_BITS}) + {EPOCH_MS}"
+    written_ms = f"({row}ballot >> {COUNTER_BITS + NODE_ID_BITS}) + {EPOCH_MS}"
     expiry_ms = f"CASE typeof({row}value) WHEN 'null' THEN 0 ELSE {row}expires_at_ms END"
     return f"(CASE WHEN {row}fences IS NULL THEN max({written_ms}, {expiry_ms}) END)"
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import suppress
+from pathlib import Path
 
 from kvstore.storage.sqlite import indexes
 from kvstore.storage.sqlite.errors import roll_back
@@ -38,18 +40,24 @@ def create_indexes(connection: sqlite3.Connection) -> None:
         connection.execute(statement)
 
 
-def migrate_indexes(connection: sqlite3.Connection, free_bytes: int) -> str | None:
+def migrate_indexes(connection: sqlite3.Connection, directory: Path, free_bytes: int) -> str | None:
     """Replace the legacy indexes in one transaction. Return None on success, or the reason why nothing was changed.
 
     The node also works with the legacy indexes, so a full disk or a corrupt page only postpones the migration to the
-    next start. Raises sqlite3.Error if the outcome of the commit is unknown.
+    next start. SQLite sorts in a temporary file in `directory`, because /tmp can be tiny in a container.
+
+    Raises sqlite3.Error if the outcome of the commit is unknown.
     """
     (temp_store,) = connection.execute("PRAGMA temp_store").fetchone()
     connection.execute("PRAGMA temp_store = FILE")  # In MEMORY mode, SQLite would sort a whole index in memory.
+    with suppress(UnicodeEncodeError):  # SQLite then uses its default directory.
+        quoted = str(directory.absolute()).replace("'", "''")
+        connection.execute(f"PRAGMA temp_store_directory = '{quoted}'")
     try:
         return _replace_indexes(connection, free_bytes)
     finally:
         if not connection.in_transaction:
+            connection.execute("PRAGMA temp_store_directory = ''")
             connection.execute(f"PRAGMA temp_store = {temp_store}")
 
 

@@ -114,7 +114,9 @@ class SqliteWriter:
                 self._run_transaction(connection, partial(connection.execute, schema.ADD_HISTORY_COLUMN))
                 self._checkpointer.checkpoint(connection)
             if has_legacy_indexes(connection):
-                self.legacy_indexes_reason = migrate_indexes(connection, self._directory.free_bytes()[0])
+                self.legacy_indexes_reason = migrate_indexes(
+                    connection, self._directory.path, self._directory.free_bytes()[0]
+                )
                 self._checkpointer.checkpoint(connection)
             self._shard_position = self.commit_sequence * ROWS_PER_SHARD  # Restarts must not favour one shard.
         except (sqlite3.Error, OSError, RetryableWriteError) as error:
@@ -298,7 +300,7 @@ class SqliteWriter:
         try:
             while True:
                 try:
-                    transaction()
+                    _run_despite_corrupt_rows(connection, transaction)
                     return
                 except sqlite3.OperationalError as error:
                     if (retryable := roll_back(connection, error)) is None:
@@ -335,3 +337,20 @@ class SqliteWriter:
             f"Commit failed in {self._directory.database}: {failure}. The write may or may not be on disk, and it was "
             "not acknowledged. The node must restart and reload its state from disk."
         )
+
+
+def _run_despite_corrupt_rows(connection: sqlite3.Connection, transaction: Callable[[], object]) -> None:
+    """Run a transaction, and repeat it with a rebuilt purge index if that index does not match a row.
+
+    The index is computed from a row's ballot, expiry time and fencing tokens. If one of them is corrupt, SQLite cannot
+    find the row's index entry, and would fail the very write that repairs the row.
+    """
+    try:
+        transaction()
+    except sqlite3.DatabaseError as error:
+        if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_CORRUPT_INDEX:
+            raise
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+        connection.execute("REINDEX records_to_purge")
+        transaction()

@@ -218,6 +218,9 @@ class MemoryEngine:
                 raise StorageError(f"Listing failed at key {format_key(key)}: {reason}")
         return block
 
+    def expect_range_slices(self, slices: int) -> None:
+        pass
+
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         self._check_usable()
         return dict(self.directory.displaced_writes)

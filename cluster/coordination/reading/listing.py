@@ -6,8 +6,8 @@ A key that a block leaves undecided gets its own read at the same level: its rep
 it, or its value has expired.
 
 The strong read of an expired value commits a tombstone, so that a node with a slower clock cannot show the value again.
-That would take too long for a large number of expired values. A page skips those, and instead makes the other nodes'
-clocks catch up with their expiry times before it is returned.
+That would take too long for a large number of expired values, so a page skips those. It first makes the other nodes'
+clocks catch up with its own, and then compares all live replicas, so that it sees a renewal that is still in progress.
 
 Keys that begin with a NUL byte are internal (locks and votes), and no application key begins that way. A listing skips
 internal keys unless its prefix begins with NUL.
@@ -40,7 +40,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.storage.engine import ScanEntry
-from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeQuery, key_of, row_of
+from kvstore.storage.ranges import UNLIMITED, KeyRange, key_of, row_of
 
 TIMEOUT_FRACTION = 0.5
 """A page reads no further block after this fraction of its timeout. It is returned as it is, with a cursor."""
@@ -95,14 +95,20 @@ class KeyLister:
         page = PageBuilder(request)
         replied: tuple[int, ...] = ()
         undecided = 0
-        expired_until_ms = 0
+        dead_until_ms = 0
+        may_skip_more = True
         while True:
-            query = self._with_expiry(page.next_query(), topology, is_strong, undecided > EXPIRED_READS_MAX)
+            live_after_ms = self._live_after_ms(is_strong)
+            query = replace(
+                page.next_query(), dead_until_ms=dead_until_ms, live_after_ms=max(live_after_ms, dead_until_ms)
+            )
             block = await self._ranges.read(topology, query, request.needed, deadline_s, is_strong=is_strong)
             if isinstance(block, MergedBlock):
                 undecided += len(block.undecided) - block.differing
-                skipping = self._with_expiry(query, topology, is_strong, undecided > EXPIRED_READS_MAX)
-                if skipping.dead_until_ms and not query.dead_until_ms:
+                if undecided > EXPIRED_READS_MAX and live_after_ms != UNLIMITED and may_skip_more:
+                    dead_until_ms = await self._skip_expired_until_ms(topology, is_strong)
+                    undecided = 0
+                    may_skip_more = False
                     continue
                 if len(block.undecided) > READS_PER_BLOCK_MAX and not query.wants_rows:
                     page.wants_rows = True  # Only a block with rows can be cut short.
@@ -116,30 +122,32 @@ class KeyLister:
                 return failure
             assert isinstance(block, MergedBlock)
             page.add(block)
+            may_skip_more = True
             replied = block.replied
-            expired_until_ms = max(expired_until_ms, block.expired_until_ms)
             if page.is_finished or (now_s() >= stop_s and page.can_continue):
                 break
-        if is_strong and expired_until_ms:
-            await self._announce_expiry(expired_until_ms)
         return ListOk(page.rows, page.cursor, len(replied), topology.names(replied), page.count)
 
-    def _with_expiry(self, query: RangeQuery, topology: Topology, is_strong: bool, skips_expired: bool) -> RangeQuery:
-        """Add the times to a query that say which values with a TTL are live, and which are skipped without a read.
+    def _live_after_ms(self, is_strong: bool) -> int:
+        """Return the expiry time above which a value is live. With a wrong clock, a strong read cannot tell."""
+        return (
+            self._context.ballots.now_ms() if not is_strong or self._context.peer_health.is_clock_right else UNLIMITED
+        )
 
-        A node that knows its clock to be wrong can decide neither at the strong level. Older nodes do not let their
-        clocks catch up, so while there are any, a value is skipped only once it has expired by every clock.
+    async def _skip_expired_until_ms(self, topology: Topology, is_strong: bool) -> int:
+        """Return the expiry time up to which values may be skipped without a read.
+
+        Older nodes do not let their clocks catch up, so while there are any, a strong listing skips only the values
+        that have expired by every clock.
         """
-        peer_health = self._context.peer_health
-        if is_strong and not peer_health.is_clock_right:
-            return replace(query, dead_until_ms=0, live_after_ms=UNLIMITED)
         ballots = self._context.ballots
         now_ms = ballots.now_ms()
-        if not skips_expired:
-            return replace(query, dead_until_ms=0, live_after_ms=now_ms)
-        protocols = (peer_health.protocols.get(node_id, RANGE_PROTOCOL) for node_id in topology.by_node_id)
-        margin_ms = ballots.skew_max_ms if is_strong and min(protocols) < RANGE_PROTOCOL else 0
-        return replace(query, dead_until_ms=now_ms - margin_ms, live_after_ms=now_ms)
+        if is_strong:
+            protocols = self._context.peer_health.protocols
+            if any(protocols.get(node_id, RANGE_PROTOCOL) < RANGE_PROTOCOL for node_id in topology.by_node_id):
+                return now_ms - ballots.skew_max_ms
+            await self._announce_expiry(now_ms)
+        return now_ms
 
     async def _decide(
         self, block: MergedBlock, keys: KeyRange, request: ListRequest, deadline_s: float

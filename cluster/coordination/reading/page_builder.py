@@ -35,7 +35,6 @@ class PageBuilder:
         self.wants_rows = request.limit > 0
         self._bytes_left = SCAN_VALUE_BYTES_MAX if request.values else 0
         self._block_rows = BLOCK_ROWS_MIN if request.delimiter else request.limit or COUNTED_ROWS
-        self._is_cursor_ambiguous = False
         end = end_of_prefix(request.prefix) or END_OF_KEYS
         self._keys = KeyRange(request.prefix or AFTER_INTERNAL_KEYS, end, request.reverse)
         self._keys = self._keys.within(request.start, request.end or END_OF_KEYS)
@@ -45,7 +44,7 @@ class PageBuilder:
     @property
     def can_continue(self) -> bool:
         """True if the page may end here, because the next page would start further along the range."""
-        return self.cursor is not None and not self._is_cursor_ambiguous
+        return bool(self.cursor) and self.cursor != self._request.after
 
     def next_query(self) -> RangeQuery:
         """Return the query for the next block. It asks for one more key, to see whether the page is the last."""
@@ -62,7 +61,6 @@ class PageBuilder:
             self.count += block.count
         elif not self._take(rows):
             self.cursor = self.rows[-1].key
-            self._is_cursor_ambiguous = False
             self.is_finished = True
             return
         if block.last is None:
@@ -72,13 +70,13 @@ class PageBuilder:
         subtree = self._subtree_of(block.last)
         is_listed = subtree is not None and bool(self.rows) and self.rows[-1].key == subtree
         self.cursor = self.rows[-1].key if is_listed else block.last
-        # As a cursor, a dead key that has the name of its subtree would make the next page skip that subtree.
-        self._is_cursor_ambiguous = subtree == block.last and not is_listed and not request.reverse
         self._continue_after(self.cursor, is_subtree=is_listed)
-        is_full = 0 < request.limit == len(self.rows) or (request.values and self._bytes_left <= 0)
-        if is_full and self._is_cursor_ambiguous:
-            self.cursor = self.rows[-1].key
-        self.is_finished = is_full
+        if subtree == block.last and not is_listed and not request.reverse:
+            # As a cursor, this dead key would make the next page skip the subtree of the same name. Any text between
+            # the last listed key and the dead key will do instead.
+            listed = self.rows[-1].key if self.rows else request.after or b""
+            self.cursor = max(listed, block.last.decode()[:-1].encode())
+        self.is_finished = 0 < request.limit == len(self.rows) or (request.values and self._bytes_left <= 0)
         if request.limit:
             # Blocks stay short while subtrees are large, because most of their keys would be read for nothing.
             self._block_rows = min(

@@ -38,8 +38,6 @@ class MergedBlock(Struct, gc=False):
     undecided: dict[bytes, int]
     """The keys that need a read of their own, with the sizes of their values."""
     replied: tuple[int, ...]
-    expired_until_ms: int
-    """The latest expiry time of a value that was skipped without a read, or 0 if there is none."""
     differing: int = 0
     """How many of the undecided keys are undecided because no majority has the same ballot."""
 
@@ -62,6 +60,11 @@ def choose_quorums(topology: Topology, preferred: Sequence[int], needed: int | N
     return quorums[:1] if len(set(chosen.values())) == 1 else quorums
 
 
+def slices_of_digests(topology: Topology) -> int:
+    """Return how many summaries a block usually has: one if all partitions have the same replicas, or else one each."""
+    return 1 if len({frozenset(replica_ids) for replica_ids in topology.replica_ids}) == 1 else topology.partitions
+
+
 def merge_by_digest(blocks: Blocks, quorums: Quorums, keys: KeyRange, last: bytes | None) -> MergedBlock | None:
     """Return the result if each slice has the same summary on all its nodes, and otherwise None.
 
@@ -73,10 +76,9 @@ def merge_by_digest(blocks: Blocks, quorums: Quorums, keys: KeyRange, last: byte
         if len(summaries) > 1:
             return None
         count += summaries.pop()[2]
-    expired_until_ms = max(block.expired_until_ms for block in blocks.values())
     if len(quorums) == 1:
         source = blocks[quorums[0][0]]
-        return MergedBlock(last, source.rows, count, source.undecided, tuple(sorted(blocks)), expired_until_ms)
+        return MergedBlock(last, source.rows, count, source.undecided, tuple(sorted(blocks)))
     rows = []
     undecided = {}
     for node_id, block in blocks.items():
@@ -87,7 +89,7 @@ def merge_by_digest(blocks: Blocks, quorums: Quorums, keys: KeyRange, last: byte
             if is_source[number]:
                 undecided[key] = block.undecided[key]
     rows.sort(key=key_of, reverse=keys.reverse)
-    return MergedBlock(last, rows, count, undecided, tuple(sorted(blocks)), expired_until_ms)
+    return MergedBlock(last, rows, count, undecided, tuple(sorted(blocks)))
 
 
 def merge_by_key(
@@ -110,6 +112,8 @@ def merge_by_key(
     for key in sorted(filter(covered.__contains__, suspects)):
         held = {node: blocks[node].ballots.get(key, NONE) for node in topology.replicas_of(key) if node in blocks}
         ballot = shared_ballot(held, topology.majority, topology.votes_of(key)) if is_strong else _newest(held.values())
+        if ballot is not None and ballot < NONE and max(held.values()) > -ballot:
+            ballot = None  # A replica has a newer value, which may be a renewal from before the old one expired.
         if ballot is None:
             differing += 1
         else:
@@ -121,8 +125,7 @@ def merge_by_key(
             sizes = [row.size for row in found if row] + [block.undecided.get(key, 0) for block in blocks.values()]
             undecided[key] = max(sizes)
     rows = sorted((row for row in rows if row.key in covered), key=key_of, reverse=keys.reverse)
-    expired_until_ms = max(block.expired_until_ms for block in blocks.values())
-    return MergedBlock(last, rows, len(rows), undecided, tuple(sorted(blocks)), expired_until_ms, differing), outvoted
+    return MergedBlock(last, rows, len(rows), undecided, tuple(sorted(blocks)), differing), outvoted
 
 
 def _keys_to_compare(blocks: Blocks, topology: Topology) -> set[bytes]:

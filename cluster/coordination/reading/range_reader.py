@@ -99,6 +99,11 @@ class RangeReader:
         alive = self._in_order_of_preference(alive)
         capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
         if (quorums := choose_quorums(topology, capable, needed)) is not None:
+            if is_strong and query.dead_until_ms:
+                # A write that renewed a value just before it expired may have reached only one replica so far.
+                chosen = {node_id for quorum in quorums for node_id in quorum}
+                usable = [node_id for node_id in capable if node_id in chosen or not self._is_avoided(node_id)]
+                quorums = choose_quorums(topology, usable, None) or quorums
             if (merged := await self._read_by_digest(topology, query, quorums, deadline_s)) is not None:
                 return merged
         elif query.keys.reverse:
@@ -121,9 +126,10 @@ class RangeReader:
 
     def _in_order_of_preference(self, node_ids: list[int]) -> list[int]:
         """Sort the nodes so that this one is first and its successors by id follow, but avoided nodes come last."""
-        now_s = self._now_s()
-        until_s = self._avoided_until_s
-        return sorted(node_ids, key=lambda node: (until_s.get(node, now_s) > now_s, node < self._own_id, node))
+        return sorted(node_ids, key=lambda node_id: (self._is_avoided(node_id), node_id < self._own_id, node_id))
+
+    def _is_avoided(self, node_id: int) -> bool:
+        return node_id in self._avoided_until_s and self._now_s() < self._avoided_until_s[node_id]
 
     async def _read_by_digest(
         self, topology: Topology, query: RangeQuery, quorums: Quorums, deadline_s: float

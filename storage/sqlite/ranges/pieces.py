@@ -157,7 +157,7 @@ def _summary_columns(slices: int) -> list[str]:
     return [
         "0 AS slice" if slices == 1 else f"(place * {slices}) >> {HASH_BITS} AS slice",
         f"count(*), (SELECT min(key) {_IN_RANGE}), (SELECT max(key) {_IN_RANGE})",
-        *(f"sum(ballot % {inner} * (place + 1) % {outer})" for inner, outer in DIGEST_PRIMES),
+        *(f"sum(ballot % {inner} * (place + 1) % {outer} * (place + 1) % {inner})" for inner, outer in DIGEST_PRIMES),
     ]
 
 

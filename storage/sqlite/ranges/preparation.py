@@ -55,7 +55,7 @@ class SummaryPreparer:
         self._read_range = read_range
         self._has_more_rows = has_more_rows
         self.slices = 1
-        """The number of slices that the summaries need. The engine sets it to that of the last query."""
+        """The number of slices that the summaries need."""
         self._recent = _Writes()
         self._since_quiet = _Writes()
         self._task: asyncio.Task[None] | None = None

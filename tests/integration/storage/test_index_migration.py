@@ -88,7 +88,7 @@ def test_migration_that_runs_out_of_space_changes_nothing(database: Path) -> Non
     before = run_sql(database, "SELECT * FROM sqlite_master")
     with closing(sqlite3.connect(database, isolation_level=None)) as connection:
         connection.execute("PRAGMA max_page_count = 1")
-        assert "full" in (migration.migrate_indexes(connection, free_bytes=1 << 40) or "")
+        assert "full" in (migration.migrate_indexes(connection, database.parent, free_bytes=1 << 40) or "")
         assert not connection.in_transaction
     assert run_sql(database, "SELECT * FROM sqlite_master") == before
     assert integrity_check(database) == "ok"
@@ -108,3 +108,24 @@ async def test_query_of_an_older_release_still_searches_the_hash_index(database:
     await write_database(database.parent)
     query = "SELECT key FROM records INDEXED BY records_by_place WHERE place >= 1 AND place < 9 ORDER BY place, key"
     assert "(ANY(shard) AND place>? AND place<?)" in str(run_sql(database, f"EXPLAIN QUERY PLAN {query}"))
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+@pytest.mark.parametrize("value", [b"value", None])
+async def test_row_whose_indexed_columns_are_corrupt_can_be_replaced(tmp_path, value, is_dropped):
+    ballot = 0x0123_4567_89AB_CDEF
+    expires_at_ms = 0x7654_3210_FEDC if value else 0
+    state = ReplicaState(ballot + 1, Record(ballot, ballot - 1, False, value, "", expires_at_ms))
+    database = await write_database(tmp_path, StorageBatch({b"key": state}))
+    content = bytearray(database.read_bytes())
+    in_row = content.index(b"".join(number.to_bytes(8) for number in (ballot + 1, ballot, ballot - 1)))
+    content[in_row + (25 if value else 9)] ^= 1  # This byte belongs to the expiry time, or to the tombstone's ballot.
+    database.write_bytes(content)
+    engine = await open_engine(database.parent)
+    try:
+        assert (await engine.load([b"key"]))[b"key"] != state
+        await engine.write(StorageBatch(drop={b"key"}) if is_dropped else StorageBatch({b"key": state}))
+        assert await engine.load([b"key"]) == {b"key": ReplicaState() if is_dropped else state}
+    finally:
+        await engine.close()
+    assert integrity_check(database) == "ok"

@@ -5,6 +5,8 @@ A page ends at its limit, or when half of the request's timeout has passed. Its 
 
 from __future__ import annotations
 
+import asyncio
+
 from msgspec import msgpack
 from msgspec.structs import replace
 
@@ -14,6 +16,7 @@ from kvstore.api.paths import value_fields
 from kvstore.cluster.model.requests import (
     ListOk,
     ListRequest,
+    TimedOut,
 )
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
@@ -30,6 +33,8 @@ from kvstore.storage.ranges import END_OF_KEYS, KeyRange, size_of
 from kvstore.storage.record import Record
 
 ListItem = dict[str, str | int | float]
+JOINED_VALUE_BYTES_MAX = 512 << 10
+"""A page with this many bytes of values does not continue in the next range that the caller may read."""
 _PACKED_HEADERS = f"Content-Type: {PACKED_PAGE_TYPE}\r\n{NOSNIFF}Cache-Control: no-store\r\n"
 
 
@@ -76,18 +81,23 @@ async def readable_page(context: RequestContext, after: bytes, limit: int) -> Li
     request = ListRequest(prefix, after or None, limit, params.values, params.level, params.reads_needed, timeout_s)
     request = replace(request, reverse=params.reverse, delimiter=params.delimiter.encode())
     page = ListOk([], None, 0, ())
+    now_s = asyncio.get_running_loop().time
+    deadline_s = now_s() + timeout_s
     for keys in _readable_ranges(context, after):
         if rows := page.entries:
-            if len(rows) == limit or (params.values and sum(map(size_of, rows)) >= SCAN_VALUE_BYTES_MAX):
+            if len(rows) == limit or (params.values and sum(map(size_of, rows)) >= JOINED_VALUE_BYTES_MAX):
                 return replace(page, next_after=rows[-1].key)
             # Two permitted ranges can lie in the same subtree, which is listed only once.
             request = replace(request, after=rows[-1].key, limit=limit - len(rows))
         outcome = await service.backend.list(replace(request, start=keys.start, end=keys.end))
+        if isinstance(outcome, TimedOut) and rows:
+            return replace(page, next_after=rows[-1].key)
         if not isinstance(outcome, ListOk):
             raise key_problem(service.view, request, outcome)
         page = replace(outcome, entries=rows + outcome.entries, count=page.count + outcome.count)
         if page.next_after is not None:
             break
+        request = replace(request, timeout_s=max(deadline_s - now_s(), timeout_s / 4))
     return page
 
 

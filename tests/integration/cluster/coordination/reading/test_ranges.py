@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.reading import range_reader
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ListOk, ListRequest, ReplicasUnavailable, WriteOk
+from kvstore.cluster.model.requests import Condition, ConditionKind, ListOk, ListRequest, ReplicasUnavailable, WriteOk
 from kvstore.cluster.protocol.messages import Accept, Scan
 from kvstore.cluster.protocol.range_messages import ReadRange
 from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
@@ -149,9 +149,7 @@ async def test_page_that_runs_out_of_time_returns_a_cursor(limit, delimiter):
     request = replace(EVERYTHING, limit=limit, timeout_s=0.7, delimiter=delimiter if limit else b"")
     pages = await all_pages(cluster.nodes[0], request)
     assert sum(page.count for page in pages) == 1
-    assert len(pages) > 1 or request.delimiter, (
-        "none of these dead keys can be the cursor of a listing with a delimiter"
-    )
+    assert len(pages) > 1
 
 
 @pytest.mark.parametrize("limit", [0, 1])
@@ -164,3 +162,19 @@ async def test_many_expired_values_are_skipped_and_stay_expired_on_a_slower_cloc
     assert [page.count for page in await all_pages(cluster.nodes[2], replace(EVERYTHING, limit=limit))] == [0]
     assert cluster.values_on_disk(keys[-1]) == [b"value"] * 3
     assert (await cluster.get(0, keys[-1])).record.value is None
+
+
+async def test_listing_that_skips_expired_values_does_not_miss_a_renewal_in_flight():
+    cluster = await form_cluster()
+    key = cluster.key_with_primary(2)
+    written = await cluster.put(2, key, b"old", ttl_ms=1_000, needed=3)
+    store(cluster, [0, 1, 2], [b"%04d" % n for n in range(50)], b"value", cluster.nodes[0].clock.wall_ms() + 1)
+    await asyncio.sleep(0.9)
+    cluster.network.add_rule(Delivery.SILENT, Accept, source=2)
+    renewal = cluster.put(2, key, b"renewed", condition=Condition(ConditionKind.IF_VERSION, written.version))
+    renewing = asyncio.ensure_future(renewal)
+    await asyncio.sleep(0.2)
+    cluster.network.heal()
+    found = await listed(cluster.nodes[0], replace(EVERYTHING, timeout_s=20.0))
+    await renewing
+    assert dict(found).get(key) == (await cluster.get(2, key, needed=3)).record.value
