@@ -20,9 +20,10 @@ from kvstore.values import Entry
 
 @click.command("list", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY, default="")
-@option("--limit", type=click.IntRange(min=1), help="Maximum number of keys to list. [default: no limit]")
-@option("--start", type=KEY, help="List only this key and higher keys.")
-@option("--end", type=KEY, help="List only the keys below this key.")
+@option("--limit", type=click.IntRange(min=1), help="Maximum number of keys and common prefixes. [default: no limit]")
+@option("--after", type=KEY, help="Resume after this key or common prefix, in the direction of the listing.")
+@option("--start", type=KEY, help="List only this key and higher keys. It is the lower bound with --reverse too.")
+@option("--end", type=KEY, help="List only the keys below this key. It is the upper bound with --reverse too.")
 @option("--reverse", is_flag=True, help="List the keys in descending order.")
 @option("--delimiter", type=KEY, metavar="TEXT", help="List one level: group the keys that contain TEXT after PREFIX.")
 @option("--values", is_flag=True, help="Include the values.")
@@ -34,6 +35,7 @@ def list_command(
     *,
     prefix: str,
     limit: int | None,
+    after: str | None,
     start: str | None,
     end: str | None,
     reverse: bool,
@@ -58,12 +60,12 @@ def list_command(
     async def print_pages(store: Store, call_options: CallOptions) -> None:
         listing = to_list_options(start, end, reverse, delimiter)
         remaining = limit or sys.maxsize
-        after = None
+        position = after
         is_empty = True
         with RowStream("keys", columns, options.output) as rows:
             while remaining > 0:
                 page = await store.page(
-                    prefix, after, min(remaining, LIST_LIMIT_MAX), call_options, with_values=values, listing=listing
+                    prefix, position, min(remaining, LIST_LIMIT_MAX), call_options, with_values=values, listing=listing
                 )
                 if page.entries or (page.next is None and is_empty):  # An empty page would repeat the table's header.
                     rows.add([_row(entry) for entry in page.entries])
@@ -72,7 +74,7 @@ def list_command(
                 if page.next is None:
                     return
                 remaining -= len(page.entries)
-                after = page.next
+                position = page.next
 
     run_request(options, print_pages)
 

@@ -46,6 +46,8 @@ def test_list_command_with_bounds_order_and_delimiter(cli: RunCommand, db: Clien
     plain, subtree = cli(*arguments).json()["keys"]
     assert (plain["key"], subtree) == (f"{key}c", {"key": f"{key}b/", "is_prefix": True})
     assert cli(*arguments, "-o", "table").out.decode().splitlines()[-1].split("b/")[1].split()[0] == "yes"
+    assert cli(*arguments, "--after", f"{key}c").json()["keys"] == [subtree]
+    assert cli("list", key, "--delimiter", "/", "--after", f"{key}b/", "--limit", "1").json()["keys"] == [plain]
 
 
 def test_prefix_commands(cli: RunCommand, db: Client, key: str) -> None:
