@@ -62,8 +62,8 @@ class TransferReport:
 
     counts: dict[str, int]
     """The number of keys with each outcome of an import or export. "unchanged" means that the destination already had
-    the same value, content type and expiry time. "gone" is the number of keys by which the store shrank between an
-    export's listing of the keys and its listing of the values.
+    the same value, content type and expiry time. "gone" is the number of keys that an export listed at its start, but
+    that were deleted or expired before it read their values.
     """
     warning_field: Literal["expired", "others"]
     """The output field under which `warning_keys` are reported."""

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from functools import partial
 from pathlib import Path
+from threading import Event
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from kvstore.api.platforms import IS_POSIX
+from kvstore.cli.commands.export.listed_keys import ListedKeys
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, not_on_windows
 from kvstore.cli.common.export_format import StoredValue
@@ -64,45 +67,62 @@ async def export_keys(
     """Write each key that starts with `prefix` to a file whose path omits the prefix, and return the report.
 
     A problem with a single key goes into the report. A problem that affects all keys raises KvstoreError or
-    CommandFailed.
+    CommandFailed. Keys that are created after the first listing are not exported.
     """
     report = TransferReport({"written": 0, "unchanged": 0, "gone": 0}, "others")
+    must_stop = Event()
 
-    def store_block(block: list[_Item]) -> list[bool | OSError]:
-        results: list[bool | OSError] = []
+    def store_block(block: list[_Item]) -> tuple[list[bool | SkippedFile], OSError | None]:
+        """Return the result for each key until an error affects all keys, and that error if this block met it."""
+        results: list[bool | SkippedFile] = []
         for key, stored in block:
+            if must_stop.is_set():
+                break
             try:
                 results.append(target.store(key, stored))
             except OSError as error:
-                results.append(error)
-        return results
+                if target.affects_all_keys(error):
+                    must_stop.set()
+                    return results, error
+                results.append(SkippedFile(prefix + key, f"cannot be written: {error.strerror}"))
+        return results, None
 
     async def export_block(block: list[_Item]) -> None:
-        for (key, _), result in zip(block, await asyncio.to_thread(store_block, block), strict=True):
-            if not isinstance(result, OSError):
-                report.counts["written" if result else "unchanged"] += 1
-            elif target.affects_all_keys(result):
-                raise CommandFailed(
-                    f"Cannot write to {target.path}: {result.strerror}. {progress.done} of {progress.total} keys "
-                    "were exported. Fix the problem, and run the same command again to resume."
-                ) from result
+        results, error = await asyncio.to_thread(store_block, block)
+        for result in results:
+            if isinstance(result, SkippedFile):
+                report.failed.append(result)
             else:
-                report.failed.append(SkippedFile(prefix + key, f"cannot be written: {result.strerror}"))
+                report.counts["written" if result else "unchanged"] += 1
+            progress.advance()
+        if error is not None:
+            exported = report.counts["written"] + report.counts["unchanged"]  # Other threads may have written more.
+            raise CommandFailed(
+                f"Cannot write to {target.path}: {error.strerror}. At least {exported} of {progress.total} keys "
+                "were exported. Fix the problem, and run the same command again to resume."
+            ) from error
+
+    def count_gone(total_gone: int) -> None:
+        while report.counts["gone"] < total_gone:
+            report.counts["gone"] += 1
             progress.advance()
 
-    # Whether a key can have its own path depends on later keys, so a first listing finds all the directories.
-    total = 0
-    pager = client.pages(prefix)
-    while not pager.is_over:
-        entries = await pager.next_page()
-        target.reserve_directories(entry.key[len(prefix) :] for entry in entries)
-        total += len(entries)
-    progress.start(total)
-    pager = client.pages(prefix, values=True)
-    while not pager.is_over:
-        items = [(entry.key[len(prefix) :], stored_value(entry)) for entry in await pager.next_page()]
-        blocks = (items[start : start + BLOCK_KEYS] for start in range(0, len(items), BLOCK_KEYS))
-        await for_each_concurrently(blocks, export_block, concurrency)
-    report.counts["gone"] = max(0, total - progress.done)
+    with closing(ListedKeys()) as listed:
+        # Whether a key can have its own path depends on later keys, so a first listing finds all the directories.
+        pager = client.pages(prefix)
+        while not pager.is_over:
+            entries = await pager.next_page()
+            target.reserve_directories(entry.key[len(prefix) :] for entry in entries)
+            listed.add(entry.key for entry in entries)
+        listed.rewind()
+        progress.start(listed.total)
+        pager = client.pages(prefix, values=True)
+        while not pager.is_over:
+            entries = await pager.next_page()
+            items = [(entry.key[len(prefix) :], stored_value(entry)) for entry in entries if listed.take(entry.key)]
+            count_gone(listed.skipped)
+            blocks = (items[start : start + BLOCK_KEYS] for start in range(0, len(items), BLOCK_KEYS))
+            await for_each_concurrently(blocks, export_block, concurrency)
+        count_gone(report.counts["gone"] + listed.total - progress.done)  # The remaining keys were not listed again.
     report.warning_keys = target.unrelated_keys()
     return report

@@ -26,7 +26,7 @@ from kvstore.cli.common.transfer import (
     transfer_options,
 )
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.errors import BadRequest, KvstoreError, NotAllowed
+from kvstore.errors import BadRequest, KvstoreError, NotAllowed, ReadFailed
 from kvstore.values import Get, Value
 
 if TYPE_CHECKING:
@@ -108,11 +108,16 @@ async def _has_readable_keys(client: AsyncClient, prefix: str) -> bool:
 async def _read_again(client: AsyncClient, key: str) -> StoredValue | None:
     """Read a key whose read failed in a batch, for example because the values did not fit into the response.
 
-    Return None if the key does not exist, or if the store rejects the read. The write then reports any problem.
+    Return None if the key does not exist, if its record is corrupt, or if the store rejects the read. The write then
+    replaces the value or reports the problem.
     """
     try:
         found = await client.get(key)
     except (BadRequest, NotAllowed):
+        return None
+    except ReadFailed as error:
+        if error.code != "damaged":
+            raise
         return None
     return None if found is None else stored_value(found)
 
