@@ -110,7 +110,9 @@ class PageScanner:
                     cursor.pass_range(*span)
                     continue
                 span = start, span[1]
-            found, metadata_cells = await call.retry(self._scan_with_metadata, span, scan_limit)
+            if (result := await call.retry(self._scan_with_metadata, span, scan_limit)) is None:
+                continue
+            found, metadata_cells = result
             cells = self._advance(span, found, metadata_cells, wanted)
             entries += await self._entries(cells, metadata_cells, with_values)
             scanned += len(found.cells)
@@ -168,8 +170,13 @@ class PageScanner:
         except NotAllowed:  # A user who may not read metadata can still count keys.
             return found, {}
 
-    async def _scan_with_metadata(self, span: Span, limit: int) -> tuple[Found, dict[bytes, Cell]]:
-        """Scan keys with their values and metadata. In reverse, scan the whole span, which has about `limit` keys."""
+    async def _scan_with_metadata(self, span: Span, limit: int) -> tuple[Found, dict[bytes, Cell]] | None:
+        """Scan keys with their values and metadata. In reverse, scan the whole span, which has about `limit` keys.
+
+        Return None if a reverse scan has timed out, so that the caller must choose a smaller span.
+        """
+        if self._cursor.is_reverse and limit > self._scan_keys_max:
+            return None
         engine = self._call.engine
         limit = min(limit, self._scan_keys_max)
         try:
