@@ -5,6 +5,9 @@ Records use the same checksums as in a node's database.
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Sequence
+from contextlib import suppress
 from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
@@ -12,6 +15,7 @@ from zlib import crc32
 from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.shared_file.errors import EntryCorrupt
+from kvstore.storage.sqlite.integrity import header_checksums
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, record_row, state_of
 
 VERSION = 3
@@ -64,6 +68,21 @@ def verified_row(row: SqlRow) -> SqlRow:
     if (corruption := find_row_corruption(row)) is not None:
         raise EntryCorrupt(f"the record of key {format_key(row[0])} {corruption}")
     return row
+
+
+def verify_headers(rows: Sequence[SqlRow]) -> None:
+    """Verify the header checksums of one or more non-deleted rows in bulk. Raises EntryCorrupt."""
+    columns = zip(*rows, strict=True)
+    keys, promises, ballots, versions, weak, types, expiries, fences, value_checksums, checksums, sizes = columns
+    any_fences = None if fences.count(None) == len(rows) else fences
+    with suppress(struct.error, TypeError):  # A column has the wrong type.
+        expected = header_checksums(
+            keys, promises, ballots, versions, weak, types, expiries, any_fences, value_checksums, sizes
+        )
+        if tuple(expected) == checksums:
+            return
+    for row in rows:  # Find the corrupt row, so that the error can name its key.
+        verified_row(row)
 
 
 def register_row(key: bytes, register: RegisterRow) -> SqlRow:

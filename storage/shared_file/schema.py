@@ -89,8 +89,6 @@ EXPIRED = """SELECT key FROM entries INDEXED BY entries_that_expire
 _LIVE_IN_RANGE = "key >= ? AND key < ? AND length(value) IS NOT NULL"
 """Selects the keys of a range that are not deleted. With length(), SQLite does not read the values."""
 ANY_ENTRY = f"SELECT 1 FROM entries WHERE {_LIVE_IN_RANGE} LIMIT 1"
-COUNT_ENTRIES = f"""SELECT count(*), coalesce(sum(expires_at_ms BETWEEN 1 AND ?), 0), coalesce(max(key), x'')
-    FROM (SELECT key, expires_at_ms FROM entries WHERE {_LIVE_IN_RANGE} ORDER BY key LIMIT ?)"""
 DROP_UNFENCED = "DELETE FROM entries WHERE key BETWEEN ? AND ? AND fences IS NULL"
 DROP_EXPIRED_UNFENCED = f"{DROP_UNFENCED} AND +expires_at_ms BETWEEN 1 AND ?"
 """The plus sign keeps SQLite from using the index of expiry times, which would visit keys outside the range."""

@@ -26,11 +26,14 @@ from kvstore.storage.shared_file.rows import (
     file_checksum,
     register_row,
     verified_row,
+    verify_headers,
 )
 from kvstore.storage.sqlite.rows import SqlRow
 
 T = TypeVar("T")
 
+_COUNT_BLOCK_ROWS = 500
+"""The number of rows that a count fetches and verifies at a time."""
 _MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 """The bit offset of the timestamp in a version number. The file backend's versions have a counter but no node id."""
 
@@ -72,14 +75,27 @@ class ReadTransaction:
         """Return True if [first, end) contains a key that is not deleted. The key may have expired."""
         return self._connection.execute(schema.ANY_ENTRY, (first, end)).fetchone() is not None
 
-    def count(self, first: bytes, end: bytes, limit: int, now_ms: int) -> tuple[int, int, bytes]:
-        """Count up to `limit` non-deleted keys in [first, end), without verifying their rows.
+    def count(
+        self, first: bytes, end: bytes, limit: int, now_ms: int, expired_limit: int
+    ) -> tuple[int, list[SqlRow], bytes | None]:
+        """Count the live keys in [first, end), and verify the header of each row. Raises EntryCorrupt.
 
-        Return the number of keys, how many of them have expired at `now_ms`, and the last of them.
+        Stop after `limit` rows, or after `expired_limit` rows that have expired at `now_ms`. Return the number of live
+        keys, the expired rows, and the key at which the count stopped, or None if it reached the end of the range.
         """
-        count, expired, last = self._connection.execute(schema.COUNT_ENTRIES, (now_ms, first, end, limit)).fetchone()
-        self.header(last)  # The caller continues after this key, so its row must be intact.
-        return count, expired, last
+        visited = 0
+        expired: list[SqlRow] = []
+        with closing(self._connection.execute(schema.scan_entries(False, False), (first, end))) as cursor:
+            while rows := cursor.fetchmany(min(_COUNT_BLOCK_ROWS, limit - visited)):
+                verify_headers(rows)
+                found = [row for row in rows if 0 < row[EXPIRES_AT] <= now_ms]
+                expired += found[: expired_limit - len(expired)]
+                if len(expired) == expired_limit:
+                    del rows[rows.index(expired[-1]) + 1 :]
+                visited += len(rows)
+                if visited == limit or len(expired) == expired_limit:
+                    return visited - len(expired), expired, rows[-1][0]
+        return visited - len(expired), expired, None
 
     def expired(self, now_ms: int, limit: int) -> list[bytes]:
         """Return up to `limit` keys whose TTL has run out at `now_ms`, earliest expiry first."""

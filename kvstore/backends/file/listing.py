@@ -25,7 +25,7 @@ PAGE_VALUE_BYTES_MAX = 4 << 20
 """A page of a listing ends once its values reach this size, which bounds the memory that the page needs."""
 DELETED_ROWS_MAX = 20_000
 """The most keys that one transaction deletes. Other processes wait for it, for about a tenth of a second."""
-COUNTED_ROWS_MAX = 100_000
+COUNTED_ROWS_MAX = 20_000
 """The most keys that one transaction counts. Writers wait for it, for about a twentieth of a second."""
 
 
@@ -68,16 +68,14 @@ def page(file: ReadTransaction, cursor: ListCursor, limit: int, with_values: boo
 
 
 def count_page(file: ReadTransaction, cursor: ListCursor, now_ms: int) -> PageCount:
-    """Count the next keys of a range. SQLite counts them by itself, unless some of them have expired."""
-    count, expired_count, last_key = file.count(cursor.first, cursor.end, COUNTED_ROWS_MAX, now_ms)
-    if not expired_count:
-        return count, last_key.decode() if count == COUNTED_ROWS_MAX else None
-    if not isinstance(file, WriteTransaction):
+    """Count the next keys of a range. The page ends early once it has deleted many expired keys."""
+    expired_limit = _deleted_rows_max(file) if isinstance(file, WriteTransaction) else 1
+    count, expired, last_key = file.count(cursor.first, cursor.end, COUNTED_ROWS_MAX, now_ms, expired_limit)
+    if isinstance(file, WriteTransaction):
+        file.delete_rows(expired, now_ms, only_expired=True)
+    elif expired:
         raise NeedsWriteTransaction
-    rows, next_after = _next_rows(file, cursor, _deleted_rows_max(file))
-    expired = [row for row in rows if _is_expired(row, now_ms)]
-    file.delete_rows(expired, now_ms, only_expired=True)
-    return len(rows) - len(expired), next_after
+    return count, None if last_key is None else last_key.decode()
 
 
 def delete_page(cursor: ListCursor, is_repeatable: bool, file: WriteTransaction, now_ms: int) -> list[int | str | None]:

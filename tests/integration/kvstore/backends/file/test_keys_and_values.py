@@ -10,11 +10,14 @@ import threading
 import time
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import kvstore
 from kvstore import Get
+from kvstore.backends.file import listing
+from kvstore.backends.store import PageCount
 from kvstore.client.async_client import AsyncClient
 from tests.integration.kvstore.backends.file.conftest import OpenClient, ShiftedClock
 
@@ -226,3 +229,30 @@ async def test_range_calls_page_through_expired_keys_and_keep_fencing_tokens_and
     for key in ("a1", "b1"):
         with pytest.raises(kvstore.ConditionFailed):
             await db.put(key, "", fence=stale)
+
+
+@pytest.mark.parametrize("change", ["version = version + 1", "expires_at_ms = 'text'"])
+async def test_count_detects_a_corrupt_row(db: AsyncClient, path: Path, change: str) -> None:
+    await db.batch([kvstore.Put(key, "") for key in "abc"])
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute(f"UPDATE entries SET {change} WHERE key = x'62'")
+    with pytest.raises(kvstore.ReadFailed, match="b'b' is corrupt"):
+        await db.count()
+
+
+async def test_page_of_a_count_is_limited_by_its_expired_keys_and_not_by_its_live_keys(
+    db: AsyncClient, clock: ShiftedClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.backends.file.listing.DELETED_ROWS_MAX", 2)
+    await db.batch([kvstore.Put(key, "", ttl=60 if key in "cgi" else None) for key in "abcdefghij"])
+    clock.wall_shift_ms = 61_000
+    pages = []
+    count_page = listing.count_page
+
+    def record_page(*arguments: Any, **keywords: Any) -> PageCount:
+        pages.append(count_page(*arguments, **keywords))
+        return pages[-1]
+
+    monkeypatch.setattr(listing, "count_page", record_page)
+    assert await db.count() == 7
+    assert pages == [(5, "g"), (2, None)]
