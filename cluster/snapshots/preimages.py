@@ -106,7 +106,7 @@ class PreimageStore:
 
         The block must have ballots if any key has changed. Raises OSError.
         """
-        changed = current.ballots.keys() & self._locations.keys()
+        changed = sorted(current.ballots.keys() & self._locations.keys())
         if sum(location[1] for key in changed if (location := self._locations[key])) > SCAN_VALUE_BYTES_MAX:
             return SnapshotRangeReply(None, {})
         preimages = {key: self._preimage(key) for key in changed}

@@ -70,8 +70,10 @@ def test_count_and_delete_prefix_report_progress_and_the_delete_is_replayed(
     db.batch([Put(f"{key}a/last", ""), Put(f"{key}b", "")])
     progress: list[int] = []
     assert db.count(key, progress=progress.append) == 1_002
+    assert progress[-1] == 1_002
+    progress.clear()
     assert db.delete_prefix(f"{key}a/", progress=progress.append, idempotency_key=idempotency_key) == 1_001
-    assert (progress[0], progress[-1], progress.count(1_000)) == (1_000, 1_001, 2)
+    assert progress == [1_000, 1_001]
     db.put(f"{key}a/new", "")
     assert db.delete_prefix(f"{key}a/", idempotency_key=idempotency_key) == 1_001
     assert db.count(key) == 2
