@@ -11,6 +11,9 @@ The block's digest covers the ballots of all three classes. If it left out dead 
 reached no majority would look the same as a replica that never had the key, and a listing would omit a value that a
 later read returns.
 
+The exception is a dead record at or below its partition's GC watermark. All replicas have had that record, and each
+purges it at a different moment, so a block leaves it out as if it were already purged.
+
 The functions here work on one record at a time. sqlite/ranges computes the same results in SQL.
 """
 
@@ -63,6 +66,10 @@ class KeyRange(Struct, frozen=True, array_like=True, gc=False):
         """Return the part of the range that is read after `key`."""
         return self.within(self.start, key) if self.reverse else self.within(key + b"\0", self.end)
 
+    def before(self, key: bytes) -> KeyRange:
+        """Return the part of the range that is read before `key`."""
+        return self.within(key + b"\0", self.end) if self.reverse else self.within(self.start, key)
+
     def within(self, start: bytes, end: bytes) -> KeyRange:
         """Return the part of the range that also lies between `start` and the exclusive `end`."""
         return KeyRange(max(self.start, start), min(self.end, end), self.reverse)
@@ -92,6 +99,8 @@ class RangeQuery(Struct, frozen=True, array_like=True, gc=False):
     """Values that expire after this Unix time are live. Those that expire between the two times are undecided."""
     wants_fenced_keys: bool = False
     """If True, every record with fencing tokens is undecided. A backup needs those tokens, even of deleted keys."""
+    watermarks: tuple[int, ...] = ()
+    """The GC watermark of each partition, as far as it is known. Empty if none is known."""
 
 
 class RangeBlock(Struct, array_like=True, gc=False):
@@ -109,8 +118,6 @@ class RangeBlock(Struct, array_like=True, gc=False):
     """The ballot of every record, if ballots were requested. The ballot of a dead record is negated."""
     scanned: int = 0
     """The number of stored rows that the block covers."""
-    expired_until_ms: int = 0
-    """The latest expiry time of a value that the block counts as dead, or 0 if there is none."""
 
     def add_summary(self, number: int, summary: Iterable[int]) -> None:
         """Add to the summary of a slice. The summary of two disjoint sets of keys is the sum of their summaries."""
@@ -126,7 +133,6 @@ class RangeBlock(Struct, array_like=True, gc=False):
         self.undecided.update(following.undecided)
         self.ballots.update(following.ballots)
         self.scanned += following.scanned
-        self.expired_until_ms = max(self.expired_until_ms, following.expired_until_ms)
 
 
 def digest_of(key: bytes, ballot: int) -> tuple[int, int]:
@@ -193,16 +199,17 @@ def _add_entry(block: RangeBlock, entry: ScanEntry, query: RangeQuery) -> bool:
     is_live = not is_special and not is_dead and not 0 < expires_at_ms <= query.live_after_ms
     ballot = -record.ballot if is_dead else record.ballot
     block.scanned += 1
+    watermarks = query.watermarks
+    if is_dead and watermarks and record.ballot <= watermarks[hash_of(entry.key) * len(watermarks) >> HASH_BITS]:
+        return True
     block.add_summary(
         _slice_of(entry.key, query), (*digest_of(entry.key, ballot), is_live, not is_live and not is_dead)
     )
     if query.wants_ballots:
         block.ballots[entry.key] = ballot
-    if is_dead:
-        block.expired_until_ms = max(block.expired_until_ms, expires_at_ms)
-    elif not is_live:
+    if not is_live and not is_dead:
         block.undecided[entry.key] = entry.size
-    elif query.wants_rows:
+    elif is_live and query.wants_rows:
         block.rows.append(row_of(entry, values=query.bytes_max > 0))
     return is_dead
 

@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+from kvstore.storage.ballot import Ballot
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 
 
@@ -13,6 +14,8 @@ class RangeReply(Struct, frozen=True, array_like=True, gc=False, tag=110):
     """The reply to ReadRange, with what the replica has on disk in the first part of the range."""
 
     block: RangeBlock
+    watermarks: dict[int, Ballot]
+    """The replica's GC watermarks that are above those in the query, by partition."""
 
 
 class ReadRange(Struct, frozen=True, array_like=True, gc=False, tag=110):

@@ -59,6 +59,8 @@ class ReadSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=72):
     snapshot: str
     epoch: int
     after: bytes
+    limit: int = 0
+    """The most keys in the page, or 0 to leave that to the member. Older nodes ignore it."""
 
 
 class ReadSnapshotRange(Struct, frozen=True, array_like=True, gc=False, tag=111):

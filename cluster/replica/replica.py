@@ -368,11 +368,10 @@ class Replica:
     async def read_range(self, query: RangeQuery) -> RangeReply | Unhealthy:
         """Return a block of this replica's committed records, or Unhealthy if the block covers a corrupt key."""
         try:
-            if query.dead_until_ms and self._commits.blocked_by is None:
-                # A write in progress may renew a value that the query counts as expired. That write may first have to
-                # wait for one commit of the ballot clock, and is then stored by a second commit.
-                for _ in range(2):
-                    await self._commits.wait(self._commits.ticket)
+            # Replicas differ less often if each first stores the writes that it has received. A write that renews an
+            # expired value must not be missed, and it may first have to wait for a commit of the ballot clock.
+            for _ in range(0 if self._commits.blocked_by else 2 if query.dead_until_ms else 1):
+                await self._commits.wait(self._commits.ticket)
             while True:
                 repaired_before = self.restorer.repaired_count
                 block = await self._engine.read_range(query)
@@ -385,7 +384,9 @@ class Replica:
         for key, reason in self.states.corrupt.items():
             if key in covered:
                 return Unhealthy(reason)
-        return RangeReply(block)
+        known = dict(enumerate(query.watermarks))
+        watermarks = self.states.watermarks.gc_watermarks.items()
+        return RangeReply(block, {number: ballot for number, ballot in watermarks if ballot > known.get(number, NONE)})
 
 
 def _discard_reply(token: int, reply: PeerReply) -> None:

@@ -240,7 +240,9 @@ class SnapshotPreimages:
         await self._services.commits.wait(self._services.commits.ticket)
         if isinstance(request, ReadSnapshotRange):
             return await self._block(store, request.query)
-        current = await self._services.replica.scan(Scan(b"", request.after, PAGE_KEYS, values=True))
+        current = await self._services.replica.scan(
+            Scan(b"", request.after, min(request.limit or PAGE_KEYS, PAGE_KEYS), values=True)
+        )
         if store.generation != self._generation():
             return SNAPSHOT_GONE
         return store.page_of(current) if isinstance(current, ScanReply) else current

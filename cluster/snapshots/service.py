@@ -100,29 +100,29 @@ class SnapshotService:
             self._notify(participants - resumed.keys(), DropSnapshot(name))
         return Snapshot(name, moment_ms, topology.cluster_id, max(ack.values for ack in resumed.values()))
 
-    async def page(self, name: str, after: bytes) -> SnapshotEntries:
-        """Return the snapshot's next page after the key `after`.
+    async def page(self, name: str, after: bytes, limit: int = PAGE_KEYS) -> SnapshotEntries:
+        """Return the snapshot's next page after the key `after`, with up to about `limit` keys.
 
         Raises SnapshotGone or TooFewReplicas if any partition lacks a majority.
         """
         topology = self._topology()
-        if (page := await self._page_by_digest(topology, name, after)) is not None:
+        if (page := await self._page_by_digest(topology, name, after, limit)) is not None:
             return page
         pages: dict[int, ReadSnapshotReply] = await self._request_from_quorum(
-            topology, self._capable_members(), ReadSnapshot(name, topology.epoch, after)
+            topology, self._capable_members(), ReadSnapshot(name, topology.epoch, after, limit)
         )
         last = min((page.last for page in pages.values() if page.last is not None), default=None)
         keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
         entries = _choose_entries(keys, {node_id: page.records for node_id, page in pages.items()}, topology)
         return SnapshotEntries(entries, last, topology.names(sorted(topology.by_node_id.keys() - pages)))
 
-    async def _page_by_digest(self, topology: Topology, name: str, after: bytes) -> SnapshotEntries | None:
+    async def _page_by_digest(self, topology: Topology, name: str, after: bytes, limit: int) -> SnapshotEntries | None:
         """Return the page if all replicas that have the snapshot agree on it, and otherwise None."""
         members = sorted(self._capable_members(), key=lambda node_id: node_id != self._own_id)
         if not all(self._context.peer_health.supports_protocol(node_id, RANGE_PROTOCOL) for node_id in members):
             return None
         keys = KeyRange(b"", END_OF_KEYS).after(after)
-        query = RangeQuery(keys, PAGE_KEYS, SCAN_VALUE_BYTES_MAX, wants_rows=True, wants_fenced_keys=True)
+        query = RangeQuery(keys, limit, SCAN_VALUE_BYTES_MAX, wants_rows=True, wants_fenced_keys=True)
         records: dict[int, dict[bytes, Record]] = {}
 
         async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:

@@ -29,6 +29,7 @@ from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages import NoReply, PeerRequest, PeerResult, Scan, ScanReply
 from kvstore.cluster.protocol.range_messages import RangeReply, ReadRange
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
+from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery, block_of
 
 COMPARED_ROWS = 4_096
@@ -41,6 +42,8 @@ OUTVOTED_KEYS_MAX = 16
 """A node is far behind if more keys of a block differ from the result. A few keys differ because of running writes."""
 ALIGNMENTS_MAX = 3
 """How often replicas are asked again so that their blocks end at the same key."""
+WATERMARK_RETRIES_MAX = 2
+"""How often a block is read again because its digests differ and a replica has reported a higher GC watermark."""
 REVERSE_UNSUPPORTED = (
     "Reverse listing unavailable: too few of the reachable nodes run a release that supports it. Finish the upgrade"
 )
@@ -88,6 +91,9 @@ class RangeReader:
         self._own_id = own_id
         self._now_s = context.clock.monotonic_s
         self._avoided_until_s: dict[int, float] = {}
+        self._watermarks: tuple[int, ...] = ()
+        """The highest GC watermark of each partition that a replica has reported in the topology epoch `_epoch`."""
+        self._epoch = 0
 
     async def read(
         self, topology: Topology, query: RangeQuery, needed: int, deadline_s: float, *, is_strong: bool
@@ -97,6 +103,9 @@ class RangeReader:
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
             return ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
         alive = self._in_order_of_preference(alive)
+        if self._epoch != topology.epoch:
+            self._epoch = topology.epoch
+            self._watermarks = ()
         capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
         if (quorums := choose_quorums(topology, capable, needed)) is not None:
             if is_strong and query.dead_until_ms:
@@ -110,6 +119,7 @@ class RangeReader:
             return ReplicasUnavailable(needed, len(capable), topology.names(capable), REVERSE_UNSUPPORTED)
         limit = query.limit or COMPARED_ROWS
         query = replace(query, limit=limit, scan_max=COMPARED_ROWS, wants_rows=True, wants_ballots=True)
+        query = replace(query, watermarks=self._watermarks)
         blocks = await self._read_all(topology, query, capable if query.keys.reverse else alive, needed, deadline_s)
         if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
@@ -117,6 +127,12 @@ class RangeReader:
         merged, outvoted = merge_by_key(blocks, topology, query.keys, is_strong=is_strong)
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
+
+    def _learn_watermarks(self, topology: Topology, replies: Mapping[int, PeerResult]) -> None:
+        for reply in replies.values():
+            if isinstance(reply, RangeReply) and reply.watermarks and self._epoch == topology.epoch:
+                known = self._watermarks or (NONE,) * topology.partitions
+                self._watermarks = tuple(max(old, reply.watermarks.get(at, NONE)) for at, old in enumerate(known))
 
     def _avoid(self, node_ids: Iterable[int]) -> None:
         self._avoided_until_s |= dict.fromkeys(node_ids, self._now_s() + AVOID_S)
@@ -141,12 +157,19 @@ class RangeReader:
             timeout_s = min(DIGEST_TIMEOUT_S, (deadline_s - self._now_s()) / 2)
             replies = await broadcast(self._context.transport, requests, timeout_s)
             self._avoid(node_id for node_id, reply in replies.items() if isinstance(reply, NoReply))
+            self._learn_watermarks(topology, replies)
             blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
             return blocks if len(blocks) == len(queries) else None
 
+        query = replace(query, watermarks=self._watermarks)
+        retries = 0
         while (aligned := await read_aligned(ask, quorums, query)) is not None:
             blocks, last = aligned
             merged = merge_by_digest(blocks, quorums, query.keys, last)
+            if merged is None and query.watermarks != self._watermarks and retries < WATERMARK_RETRIES_MAX:
+                retries += 1  # Only one of the replicas may have purged its tombstones yet.
+                query = replace(query, watermarks=self._watermarks)
+                continue
             scanned = min(query.scan_max, *(block.scanned for block in blocks.values()))
             if merged is not None or scanned <= 2 * COMPARED_ROWS:
                 return merged

@@ -11,13 +11,14 @@ import sqlite3
 import struct
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
-from functools import cache
+from functools import cache, lru_cache
 from itertools import accumulate
 from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgspec
 
+from kvstore.storage.ballot import BALLOT_MAX
 from kvstore.storage.engine import StorageError
 from kvstore.storage.keyspace import HASH_BITS
 from kvstore.storage.live_row import LiveRow
@@ -35,6 +36,14 @@ _UNDECIDED = 2
 _SEPARATOR = b"\xff"
 """The byte between concatenated keys or content types. Both are UTF-8, which never contains it."""
 _IN_RANGE = "FROM records WHERE key >= ?1 AND key < ?2"
+_IS_COMPARED = (
+    f"(ballot > ?6 OR ballot AND NOT ({{is_dead}} AND "
+    f"ballot <= CAST(substr(?8, 1 + 19 * ((place * ?7) >> {HASH_BITS}), 19) AS INTEGER)))"
+)
+"""The SQL condition for a row that has a record, unless that is dead and at or below its partition's GC watermark.
+
+?6 is the highest watermark, ?7 the number of partitions, and ?8 the watermarks of all partitions with 19 digits each.
+"""
 _HEADER_NUMBERS = ("promised", "ballot", "origin", "weak", "expires_at_ms", "value_checksum", "checksum")
 _decode_numbers = msgspec.json.Decoder(list[int]).decode
 
@@ -48,11 +57,18 @@ class Piece(NamedTuple):
     last_key: bytes | None
     first_expiry_ms: int
     """The earliest expiry time of a live value, after which the summary is out of date."""
+    last_expiry_ms: int
+    """The latest expiry time of a value that counts as dead, or 0 if there is none."""
+    oldest_dead: int
+    """A lower bound for the ballots of the dead rows. A GC watermark that reaches it can change the digest."""
 
     @property
     def is_dead(self) -> bool:
         """True if the piece has neither live nor undecided records."""
         return not any(live or undecided for _, _, live, undecided in self.block.summaries.values())
+
+
+NO_ROWS = Piece(RangeBlock(), None, None, UNLIMITED, 0, BALLOT_MAX)
 
 
 async def key_at(fetch: Fetch, keys: KeyRange, offset: int) -> bytes | None:
@@ -61,12 +77,19 @@ async def key_at(fetch: Fetch, keys: KeyRange, offset: int) -> bytes | None:
     return _checked_key(rows[0][0], keys) if rows else None
 
 
-async def fit_to_limits(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> tuple[bytes | None, int, int]:
-    """Find the record in `keys` at which a block reaches the query's `limit` or `bytes_max`.
+class Fit(NamedTuple):
+    """The records of a key range that are not dead, as far as they fit into a block."""
 
-    Return that record's key, or None if the range does not reach a limit. Also return how many records up to that point
-    are not dead, and the total size of their values.
-    """
+    first: bytes | None
+    """The key of the first of these records, or None if there is none."""
+    last: bytes | None
+    """The key at which the block reaches a limit, or None if the range does not reach one."""
+    records: int
+    value_bytes: int
+
+
+async def fit_to_limits(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Fit:
+    """Find the records in `keys` that are not dead, up to the query's `limit` and `bytes_max`."""
     not_dead = f"{_IN_RANGE} AND NOT {_conditions(query.wants_fenced_keys)[1]} {_order(keys)} LIMIT ?5"
     sql = (
         f"SELECT count(*), {_joined('key')}, group_concat(size) "
@@ -76,19 +99,21 @@ async def fit_to_limits(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> tupl
     ((count, joined_keys, joined_sizes),) = await fetch(sql, parameters)
     sizes = _numbers(joined_sizes)
     total = sum(sizes)
+    is_full = count == query.limit
     if 0 < query.bytes_max <= total:
         count, total = next(end for end in enumerate(accumulate(sizes), 1) if end[1] >= query.bytes_max)
-    elif count < query.limit:
-        return None, count, total
-    return _checked_key(_bytes(joined_keys).split(_SEPARATOR)[count - 1], keys), count, total
+        is_full = True
+    if not count:
+        return Fit(None, None, 0, 0)
+    found = _bytes(joined_keys).split(_SEPARATOR)
+    return Fit(_checked_key(found[0], keys), _checked_key(found[count - 1], keys) if is_full else None, count, total)
 
 
 async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece:
     """Read all rows in `keys` as the query describes, ignoring its limits. Raises StorageError for a corrupt row."""
     piece = None if query.wants_rows else await read_plain_piece(fetch, keys, query)
     if piece is None:
-        parameters = (keys.start, keys.end, query.dead_until_ms, query.live_after_ms)
-        piece = _piece_of(await fetch(_piece_sql(*_shape_of(query)), parameters), keys, query)
+        piece = _piece_of(await fetch(_piece_sql(*_shape_of(query)), _parameters(keys, query)), keys, query)
     return piece
 
 
@@ -100,12 +125,23 @@ async def read_plain_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> P
     """
     if query.wants_ballots:
         return None
-    size_limit = query.bytes_max // query.limit if query.bytes_max else 1
-    parameters = (keys.start, keys.end, query.dead_until_ms, query.live_after_ms, size_limit)
-    groups = await fetch(_plain_piece_sql(*_shape_of(query)), parameters)
+    groups = await fetch(_plain_piece_sql(*_shape_of(query)), _parameters(keys, query))
     if any(scanned != live + dead for dead, _, scanned, _, _, _, _, live, *_ in groups):
         return None
     return _piece_of([group[1:] for group in groups], keys, query)
+
+
+def _parameters(keys: KeyRange, query: RangeQuery) -> tuple[Any, ...]:
+    """Return the parameters ?1 to ?8 of a piece's query. _IS_COMPARED explains the last three."""
+    size_limit = query.bytes_max // query.limit if query.bytes_max else 1
+    watermarks = query.watermarks
+    times = query.dead_until_ms, query.live_after_ms
+    return keys.start, keys.end, *times, size_limit, max(watermarks, default=0), len(watermarks), _as_digits(watermarks)
+
+
+@lru_cache(4)
+def _as_digits(ballots: tuple[int, ...]) -> bytes:
+    return b"".join(b"%019d" % ballot for ballot in ballots)
 
 
 def _shape_of(query: RangeQuery) -> tuple[int, bool, bool, bool, bool]:
@@ -118,16 +154,19 @@ def _piece_of(groups: Sequence[SqlRow], keys: KeyRange, query: RangeQuery) -> Pi
     block = RangeBlock()
     bounds: list[bytes] = []
     first_expiry_ms = UNLIMITED
+    last_expiry_ms = 0
+    oldest_dead = BALLOT_MAX
     try:
-        for number, scanned, low, high, first, second, live, expiry_ms, expired_ms, *columns in groups:
+        for number, scanned, low, high, first, second, live, expiry_ms, expired_ms, dead_ballot, *columns in groups:
             if not scanned:
                 continue
             bounds += (_checked_key(low, keys), _checked_key(high, keys))
             undecided = _by_key(*columns[:2])
-            block.add_summary(number, (first, second, live, len(undecided)))
+            block.add_summary(number, (first or 0, second or 0, live, len(undecided)))
             block.undecided.update(undecided)
             block.scanned += scanned
-            block.expired_until_ms = max(block.expired_until_ms, expired_ms or 0)
+            last_expiry_ms = max(last_expiry_ms, expired_ms or 0)
+            oldest_dead = min(oldest_dead, dead_ballot or BALLOT_MAX)
             first_expiry_ms = min(first_expiry_ms, expiry_ms or UNLIMITED)
             block.ballots.update(_by_key(*columns[2:4]))
             if query.wants_rows and live:
@@ -135,7 +174,9 @@ def _piece_of(groups: Sequence[SqlRow], keys: KeyRange, query: RangeQuery) -> Pi
     except (ValueError, TypeError, struct.error, msgspec.DecodeError) as error:
         raise _corrupt_range(keys) from error
     block.rows.sort(key=key_of, reverse=keys.reverse)  # SQLite does not promise the order of an aggregate's input.
-    return Piece(block, min(bounds, default=None), max(bounds, default=None), first_expiry_ms)
+    return Piece(
+        block, min(bounds, default=None), max(bounds, default=None), first_expiry_ms, last_expiry_ms, oldest_dead
+    )
 
 
 def _conditions(wants_fenced_keys: bool) -> tuple[str, str]:
@@ -153,11 +194,14 @@ def _conditions(wants_fenced_keys: bool) -> tuple[str, str]:
     )
 
 
-def _summary_columns(slices: int) -> list[str]:
+def _summary_columns(slices: int, compared: str) -> list[str]:
     return [
         "0 AS slice" if slices == 1 else f"(place * {slices}) >> {HASH_BITS} AS slice",
         f"count(*), (SELECT min(key) {_IN_RANGE}), (SELECT max(key) {_IN_RANGE})",
-        *(f"sum(ballot % {inner} * (place + 1) % {outer} * (place + 1) % {inner})" for inner, outer in DIGEST_PRIMES),
+        *(
+            f"sum(ballot % {inner} * (place + 1) % {outer} * (place + 1) % {inner}) {compared}"
+            for inner, outer in DIGEST_PRIMES
+        ),
     ]
 
 
@@ -174,10 +218,11 @@ def _plain_piece_sql(slices: int, wants_fenced_keys: bool, _: bool, wants_rows: 
     is_live, is_dead = _conditions(wants_fenced_keys)
     results = [
         "0" if wants_rows else f"count(*) FILTER (WHERE {is_dead})",
-        *_summary_columns(slices),
+        *_summary_columns(slices, f"FILTER (WHERE {_IS_COMPARED.format(is_dead=is_dead)})"),
         f"count(*) FILTER (WHERE {is_live} AND {'length(value) < ?5' if wants_values else '?5'})",
         "min(expires_at_ms) FILTER (WHERE expires_at_ms AND expires_at_ms > ?4)",
         "max(expires_at_ms) FILTER (WHERE expires_at_ms AND expires_at_ms <= ?3)",
+        "min(ballot) FILTER (WHERE (value_checksum = 0 OR expires_at_ms BETWEEN 1 AND ?3) AND ballot)",
         "NULL, NULL, NULL, NULL",
     ]
     if wants_rows:
@@ -196,18 +241,19 @@ def _piece_sql(slices: int, wants_fenced_keys: bool, wants_ballots: bool, wants_
     row_class = f"CASE WHEN {is_live} THEN {_LIVE} WHEN {is_dead} THEN {_DEAD} ELSE {_UNDECIDED} END"
     live = f"FILTER (WHERE class = {_LIVE})"
     undecided = f"FILTER (WHERE class = {_UNDECIDED})"
-    has_record = "FILTER (WHERE ballot <> 0)"
+    compared = f"FILTER (WHERE {_IS_COMPARED.format(is_dead=f'class = {_DEAD}')})"
     selected = ["key", "place", "ballot", "expires_at_ms", "length(value) AS size", f"{row_class} AS class"]
     results = [
-        *_summary_columns(slices),
+        *_summary_columns(slices, compared),
         f"count(*) {live}",
         f"min(expires_at_ms) FILTER (WHERE expires_at_ms AND class = {_LIVE})",
         f"max(expires_at_ms) FILTER (WHERE expires_at_ms AND class = {_DEAD})",
+        f"min(ballot) FILTER (WHERE ballot AND class = {_DEAD})",
         _joined("key", undecided),
         f"group_concat(ifnull(size, 0)) {undecided}",
     ]
-    signed_ballots = f"group_concat(CASE class WHEN {_DEAD} THEN -ballot ELSE ballot END) {has_record}"
-    results += [_joined("key", has_record), signed_ballots] if wants_ballots else ["NULL, NULL"]
+    signed_ballots = f"group_concat(CASE class WHEN {_DEAD} THEN -ballot ELSE ballot END) {compared}"
+    results += [_joined("key", compared), signed_ballots] if wants_ballots else ["NULL, NULL"]
     if wants_rows:
         selected += ["promised", "origin", "weak", "value_checksum", "checksum", "content_type", "fences"]
         results += _row_columns("size", live, f"FILTER (WHERE fences IS NOT NULL AND class = {_LIVE})")

@@ -8,7 +8,15 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
-from kvstore.storage.sqlite.ranges.pieces import Fetch, Piece, fit_to_limits, key_at, read_piece, read_plain_piece
+from kvstore.storage.sqlite.ranges.pieces import (
+    NO_ROWS,
+    Fetch,
+    Piece,
+    fit_to_limits,
+    key_at,
+    read_piece,
+    read_plain_piece,
+)
 from kvstore.storage.sqlite.ranges.summary_cache import SummaryCache
 
 PIECE_ROWS = 4_096
@@ -33,7 +41,7 @@ class RangeScanner:
         keys = query.keys
         last = None
         rows_read = 0
-        was_dead = False
+        is_in_dead_run = False
         while not keys.is_empty:
             is_long = block.scanned >= query.scan_max or rows_read >= READ_ROWS_MAX
             if last is not None and (is_long or len(block.undecided) > UNDECIDED_MAX):
@@ -43,23 +51,29 @@ class RangeScanner:
             if piece is None:
                 if (end := await key_at(fetch, span, PIECE_ROWS - 1)) is not None:
                     span = span.through(end)
-                # Dead rows come in long runs, so the piece after a dead one is first assumed to be dead too.
-                if not query.limit or was_dead:
+                # Dead rows come in long runs, so the piece after a long dead one is first assumed to be dead too.
+                if not query.limit or is_in_dead_run:
                     piece = await self._summarize(fetch, span, query)
                 if piece is None or (query.limit and not piece.is_dead):
-                    block.last, found, value_bytes = await fit_to_limits(fetch, span, query)
-                    span = span if block.last is None else span.through(block.last)
-                    piece = None if found else await self._summarize(fetch, span, query)
-                    if piece is None or not piece.is_dead:  # A write may have arrived between the queries.
-                        piece = await read_piece(fetch, span, query)
-                    query = _reduced(query, found, value_bytes)
+                    fit = await fit_to_limits(fetch, span, query)
+                    leading = span if fit.first is None else span.before(fit.first)
+                    piece = None if leading.is_empty else await self._summarize(fetch, leading, query)
+                    if piece is not None and piece.is_dead:  # It is not dead if a write came between the queries.
+                        block.extend(piece.block)
+                        rows_read += piece.block.scanned
+                        last = _last_key(piece, keys) or last
+                        span = _behind(span, leading)
+                    block.last = fit.last
+                    span = span if fit.last is None else span.through(fit.last)
+                    is_in_dead_run = fit.first is None
+                    piece = NO_ROWS if span.is_empty else await read_piece(fetch, span, query)
+                    query = _reduced(query, fit.records, fit.value_bytes)
                 rows_read += piece.block.scanned
             block.extend(piece.block)
             if block.last is not None:
                 break
-            was_dead = piece.is_dead
-            last = (piece.first_key if keys.reverse else piece.last_key) or last
-            keys = keys.within(keys.start, span.start) if keys.reverse else keys.within(span.end, keys.end)
+            last = _last_key(piece, keys) or last
+            keys = _behind(keys, span)
         return block
 
     def _cached_span(self, keys: KeyRange, query: RangeQuery) -> tuple[KeyRange, Piece | None]:
@@ -76,13 +90,13 @@ class RangeScanner:
 
     async def _summarize(self, fetch: Fetch, span: KeyRange, query: RangeQuery) -> Piece:
         """Read a piece without its rows, and cache it if possible."""
-        interval = self.cache.reserve(span, query.slices) if _is_cacheable(query) else None
+        interval = self.cache.reserve(span, query) if _is_cacheable(query) else None
         piece = None
         try:
             piece = await read_piece(fetch, span, replace(query, wants_rows=False))
         finally:
             if interval is not None:
-                self.cache.store(interval, piece)
+                self.cache.store(interval, piece, reverse=span.reverse)
         return piece
 
 
@@ -96,6 +110,15 @@ async def _read_dense_block(fetch: Fetch, query: RangeQuery) -> RangeBlock | Non
         return None
     piece.block.last = last
     return piece.block
+
+
+def _behind(keys: KeyRange, part: KeyRange) -> KeyRange:
+    """Return what is read of `keys` after their first part."""
+    return keys.within(keys.start, part.start) if keys.reverse else keys.within(part.end, keys.end)
+
+
+def _last_key(piece: Piece, keys: KeyRange) -> bytes | None:
+    return piece.first_key if keys.reverse else piece.last_key
 
 
 def _is_cacheable(query: RangeQuery) -> bool:

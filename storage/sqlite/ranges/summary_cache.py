@@ -10,11 +10,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from kvstore.storage.ranges import KeyRange, RangeQuery
+from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.sqlite.ranges.pieces import Piece
 
-ROWS_MIN = 256
+ROWS_MIN = 64
 """A piece with fewer rows is not cached, because reading it again is cheap."""
+JOINED_ROWS_MAX = 4_096
+"""Short neighbouring ranges are merged up to this many rows. A change to one row makes all of them be read again."""
 SUMMARIES_MAX = 65_536
 """The cache is emptied when it holds this many summaries. That bounds its memory at about 40 MB, and is enough for 250
 million keys, or for 4 million where each of 64 partitions needs its own summary.
@@ -28,12 +30,15 @@ class Interval:
     start: bytes
     end: bytes
     slices: int
+    watermarks: tuple[int, ...]
     piece: Piece | None = None
 
     def piece_for(self, query: RangeQuery) -> Piece | None:
-        """Return the cached piece, unless the query would sort one of its values into another class."""
+        """Return the cached piece, unless expiry times or GC watermarks would give the query another result."""
         piece = self.piece
-        if piece is None or self.slices != query.slices or piece.block.expired_until_ms > query.dead_until_ms:
+        if piece is None or self.slices != query.slices or piece.last_expiry_ms > query.dead_until_ms:
+            return None
+        if self.watermarks != query.watermarks and piece.oldest_dead <= max((0, *query.watermarks, *self.watermarks)):
             return None
         return piece if piece.first_expiry_ms > query.live_after_ms or piece.is_dead else None
 
@@ -51,7 +56,7 @@ class SummaryCache:
         overlapping = self._overlapping(keys)
         return self._intervals[overlapping[-1 if keys.reverse else 0]] if overlapping else None
 
-    def reserve(self, keys: KeyRange, slices: int) -> Interval | None:
+    def reserve(self, keys: KeyRange, query: RangeQuery) -> Interval | None:
         """Start to watch a range for changes, before it is read. The caller must pass the result to store().
 
         Return None if the range overlaps another one, which stays in the cache.
@@ -63,20 +68,53 @@ class SummaryCache:
             if (other.start, other.end) != (keys.start, keys.end) or other.piece is None:
                 return None
             self._remove(overlapping.start)
-        interval = Interval(keys.start, keys.end, slices)
+        interval = Interval(keys.start, keys.end, query.slices, query.watermarks)
         self._starts.insert(overlapping.start, keys.start)
         self._intervals.insert(overlapping.start, interval)
-        self._summaries += slices
+        self._summaries += query.slices
         return interval
 
-    def store(self, interval: Interval, piece: Piece | None) -> None:
-        """Cache the piece of a reserved range, unless the range has changed since. Pass None if the read failed."""
+    def store(self, interval: Interval, piece: Piece | None, *, reverse: bool) -> None:
+        """Cache the piece of a reserved range, unless the range has changed since. Pass None if the read failed.
+
+        The range may be merged with the one that was read before it, in the direction that `reverse` gives.
+        """
         position = bisect_left(self._starts, interval.start)
         if position < len(self._intervals) and self._intervals[position] is interval:
-            if piece is None or piece.block.scanned < ROWS_MIN or piece.block.undecided:
+            if piece is None or piece.block.undecided:
                 self._remove(position)
-            else:
-                interval.piece = piece
+                return
+            interval.piece = piece
+            if not self._join(position if reverse else position - 1) and piece.block.scanned < ROWS_MIN:
+                self._remove(position)
+
+    def _join(self, position: int) -> bool:
+        """Merge a range with the next one if they touch, are short, and have only dead rows that are not purged yet.
+
+        The consumer of a queue adds a few tombstones at a time, and would otherwise fill the cache with tiny ranges.
+        """
+        if not 0 <= position < len(self._intervals) - 1:
+            return False
+        lower, upper = self._intervals[position : position + 2]
+        if lower.end != upper.start or lower.slices != upper.slices or lower.piece is None or upper.piece is None:
+            return False
+        pieces = (lower.piece, upper.piece)
+        oldest_dead = min(piece.oldest_dead for piece in pieces)
+        rows = sum(piece.block.scanned for piece in pieces)
+        if not all(piece.is_dead for piece in pieces) or (rows > JOINED_ROWS_MAX and all(p.last_key for p in pieces)):
+            return False
+        if lower.watermarks != upper.watermarks and oldest_dead <= max((0, *lower.watermarks, *upper.watermarks)):
+            return False
+        block = RangeBlock()
+        for piece in pieces:
+            block.extend(piece.block)
+        first_key = lower.piece.first_key or upper.piece.first_key
+        last_key = upper.piece.last_key or lower.piece.last_key
+        last_expiry_ms = max(piece.last_expiry_ms for piece in pieces)
+        lower.piece = Piece(block, first_key, last_key, UNLIMITED, last_expiry_ms, oldest_dead)
+        lower.end = upper.end
+        self._remove(position + 1)
+        return True
 
     def invalidate(self, keys: Iterable[bytes]) -> None:
         """Remove the ranges that contain any of the keys, whose rows have changed."""

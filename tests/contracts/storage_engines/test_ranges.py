@@ -51,6 +51,7 @@ def random_query(rng):
         dead_until_ms=dead_until_ms,
         live_after_ms=live_after_ms,
         wants_fenced_keys=rng.random() < 0.1,
+        watermarks=rng.choice([(), (), (), (1 << 55,), (0, 1 << 61, 1 << 62)]),
     )
 
 
@@ -69,7 +70,9 @@ async def write(engine, records):
     await engine.write(StorageBatch(states))
 
 
-@pytest.mark.parametrize(("dead_share", "keeps_nul_bytes"), [(0.0, True), (0.1, True), (0.5, False), (0.97, True)])
+@pytest.mark.parametrize(
+    ("dead_share", "keeps_nul_bytes"), [(0.0, True), (1.0, True), (0.1, True), (0.5, False), (0.97, True)]
+)
 async def test_blocks_match_the_rules_while_rows_change(database, monkeypatch, dead_share, keeps_nul_bytes):
     monkeypatch.setattr(scanner, "PIECE_ROWS", 16)
     monkeypatch.setattr(scanner, "UNDECIDED_MAX", len(KEYS))

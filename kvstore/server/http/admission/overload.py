@@ -29,6 +29,7 @@ from functools import lru_cache
 
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
+from kvstore.server.http.admission.bulk_pacing import BulkPacer
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.parsing.bodies import BodyReader
@@ -68,6 +69,7 @@ OVERLOADED_DETAIL = (
     "Retry-After, with a longer pause after each rejection, or try another node."
 )
 _REQUEST_ID_PLACEHOLDER = b"|request id|"
+_SINGLE_KINDS = frozenset({"read", "write", "lock"})
 
 
 class OverloadRejection(Exception):
@@ -133,6 +135,7 @@ class OverloadController:
         self.starting_watches = 0
         self.rejection_delay = RejectionDelay(connections_opened)
         self.hot_keys = HotKeys()
+        self.bulk = BulkPacer()
         self.rejected = Counter(slow=0, full=0, deadline=0, key=0)
         """The number of rejected requests for each `reason` label of the metric kvstore_requests_refused."""
 
@@ -164,6 +167,8 @@ class OverloadController:
         if admission.is_full(now_s):
             self.rejected["slow"] += 1
             raise OverloadRejection(admission.expected_s(), admission)
+        if kind in _SINGLE_KINDS:
+            self.bulk.note_single_request(now_s)
         return admission
 
     def check_hot_key(self, key: bytes, now_s: float) -> None:

@@ -22,6 +22,7 @@ from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.parsing.media_types import asks_for
+from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import key_problem
@@ -41,7 +42,10 @@ _PACKED_HEADERS = f"Content-Type: {PACKED_PAGE_TYPE}\r\n{NOSNIFF}Cache-Control: 
 async def list_keys(context: RequestContext) -> Response:
     """Respond with one page of the keys in the requested range."""
     params = context.params
-    page = await readable_page(context, params.after.encode(), params.limit)
+    bulk_keys = params.limit if params.limit > LIST_LIMIT else 0  # A page of the default size never waits.
+    async with context.service.overload.bulk.step(bulk_keys, params.timeout_s) as left_s:
+        context.params = replace(params, timeout_s=left_s) if left_s < params.timeout_s else params
+        page = await readable_page(context, params.after.encode(), params.limit)
     receipt = format_receipt(context.service.view, params.level, params.reads_needed, page.acks, page.replicas)
     headers = f"KV-Receipt: {receipt}\r\n{cors_headers(context.request)}"
     now_ms = context.service.wall_ms()

@@ -15,6 +15,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
+from kvstore.server.http.admission.bulk_pacing import BUSY_STEP_KEYS
 from kvstore.server.http.handlers.batch_run import prepare_deletes
 from kvstore.server.http.handlers.listing import readable_page
 from kvstore.server.http.parsing.conditions import reject_conditions
@@ -48,7 +49,8 @@ async def delete(context: RequestContext) -> Response:
     try:
         async with aclosing(scan.pages(None if context.params.limit else DELETED_BYTES_MAX)) as pages:
             async for sizes in pages:
-                failures = await (await prepare_deletes(context, sizes)).delete_all(sizes)
+                async with context.service.overload.bulk.step(len(sizes), context.params.timeout_s):
+                    failures = await (await prepare_deletes(context, sizes)).delete_all(sizes)
                 deleted += len(sizes) - len(failures)
                 context.audit_entries = [{"deleted": deleted}]
                 if failures:
@@ -112,7 +114,8 @@ class _PrefixScan:
 
     async def _read(self, after: bytes, bytes_max: int | None) -> _Page:
         context = self._context
-        page = await readable_page(context, after, context.params.limit or LIST_LIMIT_MAX)
+        page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else LIST_LIMIT_MAX
+        page = await readable_page(context, after, context.params.limit or page_keys)
         sizes = {row.key: row.size for row in page.entries}
         if bytes_max is not None and sum(sizes.values()) > bytes_max:
             keys = next(in_chunks(sizes, sizes, bytes_max))

@@ -19,9 +19,10 @@ from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore import LOCK_PREFIX, STEP_TIMEOUT_S, VOTE_PREFIX
-from kvstore.cluster.snapshots.service import SnapshotGone
+from kvstore.cluster.snapshots.service import PAGE_KEYS, SnapshotGone
 from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import Permission
+from kvstore.server.http.admission.bulk_pacing import BUSY_SNAPSHOT_KEYS
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
 from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.pipeline.context import RequestContext
@@ -61,8 +62,11 @@ async def read(context: RequestContext) -> Response:
     """Handle POST /v1/snapshots/{name}: respond with the next page of the snapshot, and say what the page omits."""
     cursor = await context.read_json(SMALL_BODY_BYTES_MAX, lambda body: decode_strictly(body, SnapshotPageBody))
     context.has_waited = True
+    bulk = context.service.overload.bulk
+    keys = BUSY_SNAPSHOT_KEYS if bulk.is_busy else PAGE_KEYS
     with _snapshot_errors():
-        page = await context.service.backend.snapshots.page(context.name, cursor.after)
+        async with bulk.step(keys, context.params.timeout_s):
+            page = await context.service.backend.snapshots.page(context.name, cursor.after, keys)
     omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in page.absent]
     internal = page.entries[: bisect_left(page.entries, AFTER_INTERNAL_KEYS, key=key_of)]
     if any(entry.key == RESTORE_KEY and not RestoreMarker.decode(entry.value).is_done for entry in internal):
