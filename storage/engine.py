@@ -256,11 +256,12 @@ class StorageEngine(Protocol):
     async def read_range(self, query: RangeQuery) -> RangeBlock:
         """Describe the committed records in the first part of a key range, as storage/ranges.py specifies.
 
-        The checksums of all returned rows are verified. Raises StorageError if one of them is corrupt.
+        A digest may still cover dead records that have been dropped since. The checksums of all returned rows are
+        verified. Raises StorageError if one of them is corrupt.
         """
 
     def expect_range_slices(self, slices: int) -> None:
-        """Say which `slices` the coming range queries will have. The engine may use this to prepare for them."""
+        """Say which `slices` the coming range queries will have. Call this whenever the topology changes."""
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """Return all overwritten weak writes that are stored for proposing again, by (key, version)."""

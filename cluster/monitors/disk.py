@@ -187,7 +187,10 @@ class SpaceReclaimer:
         tasks: Tasks,
         pause_s: float = PAUSE_S,
         step_bytes: int = STEP_BYTES,
+        delay_s: float = 0.0,
     ) -> None:
+        """Each pass starts after `delay_s`, so that new rows can reuse the space first."""
+        self._delay_s = delay_s
         self._engine = engine
         self._commits = commits
         self._tasks = tasks
@@ -206,6 +209,8 @@ class SpaceReclaimer:
         """Reclaim space until none is left. If the disk is too full even for that, give up until the next start()."""
         try:
             while self._is_requested:
+                if self._delay_s:
+                    await asyncio.sleep(self._delay_s)
                 self._is_requested = False
                 is_any_left = True
                 while is_any_left:

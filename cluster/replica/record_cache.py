@@ -67,6 +67,9 @@ class RecordCache:
         self._entries: dict[bytes, CacheEntry] = {}
         self._clock_queue: deque[bytes] = deque()
         """All cached keys in the order in which eviction visits them. It may also contain keys that were removed."""
+        self._maybe_absent: list[bytes] = []
+        """All cached keys that have no record, and others that had none when they were cached."""
+        self._maybe_absent_max = STALE_KEYS_MAX
         self.size_bytes = 0
         """The estimated memory use of all cache entries."""
         self.key_filter = KeyFilter()
@@ -98,6 +101,7 @@ class RecordCache:
             for key, position in self.key_filter.add_new(keys).items()
         }
         self._insert(added, ENTRY_OVERHEAD_BYTES * len(added) + sum(map(len, added)))
+        self._note_absent(added)
         return added
 
     def add_loaded(self, states: Mapping[bytes, ReplicaState]) -> dict[bytes, CacheEntry]:
@@ -111,6 +115,7 @@ class RecordCache:
             if key not in cached
         }
         self._insert(added, sum([entry.size for entry in added.values()]))
+        self._note_absent([key for key, entry in added.items() if entry.state.record is None])
         return added
 
     def _insert(self, added: dict[bytes, CacheEntry], size_bytes: int) -> None:
@@ -128,6 +133,8 @@ class RecordCache:
             self.key_filter.add_all((position,))
             self._clock_queue.append(key)
             self.size_bytes += size
+            if state.record is None:
+                self._note_absent((key,))
         else:
             self.replace(key, entry, state, ticket)
             entry.is_used = True
@@ -146,6 +153,8 @@ class RecordCache:
         entry.state = state
         entry.ticket = ticket
         entry.digest = digest
+        if state.record is None:
+            self._note_absent((key,))
         return self.size_bytes > self._bytes_max
 
     def update_sizes(self, entries: Mapping[bytes, CacheEntry]) -> None:
@@ -172,6 +181,19 @@ class RecordCache:
     def entries(self) -> list[tuple[bytes, CacheEntry]]:
         """Return a list of all (key, entry) pairs. This copies the whole cache, so it is only for rare operations."""
         return list(self._entries.items())
+
+    def _note_absent(self, keys: Iterable[bytes]) -> None:
+        self._maybe_absent += keys
+        if len(self._maybe_absent) > self._maybe_absent_max:
+            self.absent_entries()
+
+    def absent_entries(self) -> dict[bytes, CacheEntry]:
+        """Return the entries of the keys that have no record, without reading the whole cache."""
+        entries = zip(self._maybe_absent, map(self._entries.get, self._maybe_absent), strict=True)
+        absent = {key: entry for key, entry in entries if entry is not None and entry.state.record is None}
+        self._maybe_absent = list(absent)
+        self._maybe_absent_max = 2 * len(absent) + STALE_KEYS_MAX
+        return absent
 
     def entries_in(self, start: int, end: int) -> list[tuple[bytes, CacheEntry]]:
         """Return the (key, entry) pairs whose key hash is in the range [start, end). This reads the whole cache."""

@@ -178,12 +178,14 @@ class KeyStates:
         are skipped. Other keys are updated when they enter the cache.
         """
         self._watermarks_ticket = ticket
-        for key, entry in self.cache.entries_in(*self.trees.partition_bounds(partition)):
-            if not absent_only or entry.state.record is None:
-                updated = self.watermarks.apply(key, entry.state)
-                if updated is not entry.state:
-                    entry.state = updated
-                    entry.ticket = ticket
+        start, end = self.trees.partition_bounds(partition)
+        for key, entry in self.cache.absent_entries().items() if absent_only else self.cache.entries_in(start, end):
+            if (
+                start <= entry.position < end
+                and (updated := self.watermarks.apply(key, entry.state)) is not entry.state
+            ):
+                entry.state = updated
+                entry.ticket = ticket
 
     def mark_corrupt(self, key: bytes, reason: str) -> None:
         """Record that the key's row is corrupt, so that this replica rejects all requests for the key."""

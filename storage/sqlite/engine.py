@@ -267,8 +267,9 @@ class SqliteEngine:
         return block
 
     def expect_range_slices(self, slices: int) -> None:
-        """Say how many slices the summaries that are computed in the background must have."""
+        """Say how many slices the summaries that are computed in the background must have, and drop the others."""
         self._preparer.slices = slices
+        self._ranges.cache.clear()
 
     async def _has_more_rows(self, keys: KeyRange, count: int) -> bool:
         return await key_at(self._usable_reader().fetch_step, keys, count) is not None
@@ -427,7 +428,8 @@ class SqliteEngine:
         if isinstance(outcome, int):
             self.commit_sequence = outcome
             self.metadata.update(batch.metadata)
-            self._ranges.cache.invalidate(chain((key for key, _ in chain(plan.flushed, plan.direct)), batch.drop))
+            self._ranges.cache.invalidate(key for key, _ in chain(plan.flushed, plan.direct))
+            self._ranges.cache.invalidate(batch.drop, are_purged=True)
             self._journal.on_committed(plan)
             if self._closing is None:
                 self._preparer.note(batch.states)

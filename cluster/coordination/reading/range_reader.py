@@ -42,8 +42,8 @@ OUTVOTED_KEYS_MAX = 16
 """A node is far behind if more keys of a block differ from the result. A few keys differ because of running writes."""
 ALIGNMENTS_MAX = 3
 """How often replicas are asked again so that their blocks end at the same key."""
-WATERMARK_RETRIES_MAX = 2
-"""How often a block is read again because its digests differ and a replica has reported a higher GC watermark."""
+WATERMARKS_KEPT_S = 30.0
+"""Digests are requested with the same GC watermarks for up to this long, because new ones outdate cached digests."""
 REVERSE_UNSUPPORTED = (
     "Reverse listing unavailable: too few of the reachable nodes run a release that supports it. Finish the upgrade"
 )
@@ -93,6 +93,8 @@ class RangeReader:
         self._avoided_until_s: dict[int, float] = {}
         self._watermarks: tuple[int, ...] = ()
         """The highest GC watermark of each partition that a replica has reported in the topology epoch `_epoch`."""
+        self._digest_watermarks: tuple[int, ...] = ()
+        self._digest_watermarks_until_s = 0.0
         self._epoch = 0
 
     async def read(
@@ -105,7 +107,7 @@ class RangeReader:
         alive = self._in_order_of_preference(alive)
         if self._epoch != topology.epoch:
             self._epoch = topology.epoch
-            self._watermarks = ()
+            self._watermarks = self._digest_watermarks = ()
         capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
         if (quorums := choose_quorums(topology, capable, needed)) is not None:
             if is_strong and query.dead_until_ms:
@@ -161,22 +163,36 @@ class RangeReader:
             blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
             return blocks if len(blocks) == len(queries) else None
 
-        query = replace(query, watermarks=self._watermarks)
-        retries = 0
-        while (aligned := await read_aligned(ask, quorums, query)) is not None:
+        if self._now_s() >= self._digest_watermarks_until_s:
+            self._renew_digest_watermarks()
+        mismatches = 0
+        while True:
+            query = replace(query, watermarks=self._digest_watermarks)
+            if (aligned := await read_aligned(ask, quorums, query)) is None:
+                return None
             blocks, last = aligned
             merged = merge_by_digest(blocks, quorums, query.keys, last)
-            if merged is None and query.watermarks != self._watermarks and retries < WATERMARK_RETRIES_MAX:
-                retries += 1  # Only one of the replicas may have purged its tombstones yet.
-                query = replace(query, watermarks=self._watermarks)
-                continue
-            scanned = min(query.scan_max, *(block.scanned for block in blocks.values()))
-            if merged is not None or scanned <= 2 * COMPARED_ROWS:
+            scanned = min(query.scan_max, max(block.scanned for block in blocks.values()))
+            if merged is not None or scanned <= (
+                2 * query.limit if query.limit and query.scan_max == UNLIMITED else COMPARED_ROWS
+            ):
                 return merged
-            # Behind a long run of dead keys, the difference is usually among the recent writes at its end.
-            is_first_cut = query.scan_max == UNLIMITED
-            query = replace(query, scan_max=scanned - 2 * COMPARED_ROWS if is_first_cut else scanned // 4)
-        return None
+            # The block has many dead keys, so comparing by key would be slow. Rule out the likely causes one by one.
+            mismatches += 1
+            if mismatches == 1:
+                continue  # A write was on its way to one of the replicas.
+            if query.watermarks != self._watermarks and mismatches <= 3:
+                self._renew_digest_watermarks()  # Only one of the replicas has purged its tombstones yet.
+            elif scanned <= 2 * COMPARED_ROWS:
+                return None
+            elif query.scan_max == UNLIMITED:  # The difference is among the recent writes at the end of the block.
+                query = replace(query, scan_max=scanned - 2 * COMPARED_ROWS)
+            else:
+                query = replace(query, scan_max=scanned // 4)
+
+    def _renew_digest_watermarks(self) -> None:
+        self._digest_watermarks = self._watermarks
+        self._digest_watermarks_until_s = self._now_s() + WATERMARKS_KEPT_S
 
     async def _read_all(
         self, topology: Topology, query: RangeQuery, node_ids: list[int], needed: int, deadline_s: float

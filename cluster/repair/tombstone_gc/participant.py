@@ -13,6 +13,8 @@ from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrie
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import StorageError
 
+RECLAIM_DELAY_S = 15.0
+"""The wait before the space of purged rows is returned to the file system. A busy queue reuses most of it by then."""
 MEMBERSHIP_CHANGING = "a membership change is in progress"
 PROBE_KEYS = 16
 """The most keys to read to learn whether a partition has anything to purge. One corrupt row must not hide the rest."""
@@ -38,7 +40,9 @@ class GcParticipant:
         self._services = services
         self._oldest_versions = oldest_versions
         self._barriers = services.replica.barriers
-        self._space_reclaimer = SpaceReclaimer(services.engine, services.commits, services.tasks)
+        self._space_reclaimer = SpaceReclaimer(
+            services.engine, services.commits, services.tasks, delay_s=RECLAIM_DELAY_S
+        )
         self._purging: set[int] = set()
         self.purged = 0
         """The number of rows that tombstone GC has purged on this node since the node started."""

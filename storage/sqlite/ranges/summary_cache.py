@@ -116,13 +116,19 @@ class SummaryCache:
         self._remove(position + 1)
         return True
 
-    def invalidate(self, keys: Iterable[bytes]) -> None:
-        """Remove the ranges that contain any of the keys, whose rows have changed."""
+    def invalidate(self, keys: Iterable[bytes], *, are_purged: bool = False) -> None:
+        """Remove the ranges that contain any of the keys, whose rows have changed.
+
+        A range of dead rows stays if its rows are only purged. Its digest still names deletions that this replica has
+        accepted, and it keeps matching the digests of the other replicas while each purges at its own pace.
+        """
         starts = self._starts
         intervals = self._intervals
         for key in keys if intervals else ():
             if (following := bisect_right(starts, key)) and key < intervals[following - 1].end:
-                self._remove(following - 1)
+                piece = intervals[following - 1].piece
+                if not (are_purged and piece is not None and piece.is_dead):
+                    self._remove(following - 1)
 
     def clear(self) -> None:
         """Remove all ranges."""

@@ -90,7 +90,10 @@ async def test_blocks_match_the_rules_while_rows_change(database, monkeypatch, d
             await write(database, changed)
             records |= changed
         if step % 25 == 0:
-            purged = rng.choice(KEYS)
+            purged = rng.choice(
+                [key for key, record in records.items() if record and record.value and not record.expires_at_ms]
+                or [b"none"]
+            )
             await database.write(StorageBatch(drop={purged}))
             records[purged] = None
         query = random_query(rng)
