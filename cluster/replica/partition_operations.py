@@ -16,8 +16,8 @@ from kvstore.storage.engine import PURGEABLE_KEYS_MAX, CorruptState, StorageEngi
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 
-PURGE_KEYS = 500
-"""The number of rows purged in one transaction. It is small enough that a write queued behind it is barely delayed."""
+PURGE_KEYS = 256
+"""The number of a partition's rows that one transaction purges. Several partitions can share that transaction."""
 _EMPTY_STATE = ReplicaState()
 
 
@@ -107,7 +107,7 @@ class PartitionOperations:
                 keys.sort()  # Neighbouring keys share pages of the table and of its key index.
                 purged_before = purged
                 for start in range(0, len(keys), PURGE_KEYS):
-                    loaded = await self._engine.load(keys[start : start + PURGE_KEYS])
+                    loaded = await self._engine.load(keys[start : start + PURGE_KEYS], values=False)
                     states = {
                         key: self._drop(key, found)
                         for key, found in loaded.items()

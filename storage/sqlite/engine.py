@@ -185,19 +185,19 @@ class SqliteEngine:
         assert self._thread is not None
         await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan))
 
-    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
         """Return the committed state of each key, from the journal of recent writes if it is there, or else from the
         table.
         """
         reader = self._usable_reader()
         if not len(self._journal):
-            return await reader.load(keys)
+            return await reader.load(keys, values=values)
         found: dict[bytes, ReplicaState | CorruptState] = {
             key: state if state.watermark == NONE else ReplicaState(state.promised, state.record)
             for key, state in self._journal.get_many(keys).items()
         }
         rest = [key for key in keys if key not in found] if found else keys
-        return found | await reader.load(rest) if rest else found
+        return found | await reader.load(rest, values=values) if rest else found
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         """Return the records of these keys and the sizes of their values, without reading the values from disk."""

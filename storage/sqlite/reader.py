@@ -81,18 +81,19 @@ class SqliteReader:
             raise
         return reader
 
-    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
         """Return the stored state of each key, using one query for up to 64 keys."""
         unique_keys = list(dict.fromkeys(keys))
         found: dict[bytes, ReplicaState | CorruptState] = {}
         for start in range(0, len(unique_keys), KEYS_PER_LOAD[-1]):
-            found.update(await self._load_chunk(unique_keys[start : start + KEYS_PER_LOAD[-1]]))
+            found.update(await self._load_chunk(unique_keys[start : start + KEYS_PER_LOAD[-1]], values))
         return found
 
-    async def _load_chunk(self, keys: list[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
+    async def _load_chunk(self, keys: list[bytes], values: bool) -> dict[bytes, ReplicaState | CorruptState]:
         size = next(size for size in KEYS_PER_LOAD if size >= len(keys))
         try:
-            rows = await self._loads.fetch(_SELECTS[size], keys + keys[-1:] * (size - len(keys)))
+            sql = (_SELECTS if values else _SELECT_HEADERS)[size]
+            rows = await self._loads.fetch(sql, keys + keys[-1:] * (size - len(keys)))
         except sqlite3.DatabaseError as error:
             return await self._load_one_by_one(keys, error)
         states = {row[0]: state_of(row) for row in rows}
