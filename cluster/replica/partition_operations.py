@@ -17,7 +17,7 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 
 PURGE_KEYS = 256
-"""The number of a partition's rows that one transaction purges. Several partitions can share that transaction."""
+"""The number of rows purged in one transaction. It is small enough that a write queued behind it is barely delayed."""
 _EMPTY_STATE = ReplicaState()
 
 

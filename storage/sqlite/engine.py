@@ -222,13 +222,18 @@ class SqliteEngine:
             self._on_failure(failure)
             raise
 
-    async def _flush_with(self, write: Callable[[StorageBatch], Awaitable[None]]) -> None:
-        for _ in range(2):  # Finish the flush in progress, then flush the states that arrived since it began.
+    async def _flush_with(
+        self, write: Callable[[StorageBatch], Awaitable[None]], is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Flush the states that are in the journal now, but stop as soon as `is_needed()` returns False."""
+        last = self._journal.last
+        while self._journal.flushed_up_to < last and is_needed():
             self._journal.request_flush()
-            while self._journal.is_flushing:
-                async with self._flush_turn:
-                    if self._journal.is_flushing:
-                        await write(StorageBatch())
+            if not self._journal.is_flushing:
+                return
+            async with self._flush_turn:
+                if self._journal.is_flushing and self._journal.flushed_up_to < last:
+                    await write(StorageBatch())
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
@@ -252,7 +257,7 @@ class SqliteEngine:
         end = query.keys.end
         if not self._journal.is_write_blocked and self._journal.may_change_range(start, end):
             with contextlib.suppress(RetryableWriteError):
-                await self.flush_journal()
+                await self._flush_with(self._write_rows, partial(self._journal.may_change_range, start, end))
         fetch = self._usable_reader().fetch_step
         if not self._journal.is_write_blocked:
             return await self._ranges.read(fetch, query)

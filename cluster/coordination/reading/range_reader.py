@@ -34,8 +34,8 @@ from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery, block_of
 
 COMPARED_ROWS = 4_096
 """The number of stored rows in a block that is compared key by key."""
-DIGEST_TIMEOUT_S = 0.4
-"""How long a block waits for the replicas that were asked for digests, before all nodes are asked."""
+DIGEST_STRAGGLERS_S = 0.4
+"""How long after the first reply a block waits for the other digests, before it turns to other nodes."""
 AVOID_S = 5.0
 """For this long, a node that was slow or far behind is asked for digests only if there are too few other nodes."""
 OUTVOTED_KEYS_MAX = 16
@@ -104,18 +104,16 @@ class RangeReader:
         alive = self._context.peer_health.readable(topology.by_node_id)
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
             return ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
-        alive = self._in_order_of_preference(alive)
         if self._epoch != topology.epoch:
             self._epoch = topology.epoch
             self._watermarks = self._digest_watermarks = ()
         capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
-        if (quorums := choose_quorums(topology, capable, needed)) is not None:
-            if is_strong and query.dead_until_ms:
-                # A write that renewed a value just before it expired may have reached only one replica so far.
-                chosen = {node_id for quorum in quorums for node_id in quorum}
-                usable = [node_id for node_id in capable if node_id in chosen or not self._is_avoided(node_id)]
-                quorums = choose_quorums(topology, usable, None) or quorums
-            if (merged := await self._read_by_digest(topology, query, quorums, deadline_s)) is not None:
+        needs_all = is_strong and query.dead_until_ms > 0
+        if (quorums := self._choose(topology, capable, needed, needs_all)) is not None:
+            merged = await self._read_by_digest(topology, query, quorums, deadline_s)
+            if merged is None and (others := self._choose(topology, capable, needed, needs_all)) not in (None, quorums):
+                merged = await self._read_by_digest(topology, query, others or quorums, deadline_s)  # A node was slow.
+            if merged is not None:
                 return merged
         elif query.keys.reverse:
             return ReplicasUnavailable(needed, len(capable), topology.names(capable), REVERSE_UNSUPPORTED)
@@ -129,6 +127,19 @@ class RangeReader:
         merged, outvoted = merge_by_key(blocks, topology, query.keys, is_strong=is_strong)
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
+
+    def _choose(self, topology: Topology, capable: list[int], needed: int, needs_all: bool) -> Quorums | None:
+        """Choose the nodes whose digests are compared. With `needs_all`, add all others that are not being avoided.
+
+        A listing that skips expired values needs all, because a renewal may have reached only one replica so far.
+        """
+        preferred = self._in_order_of_preference(capable)
+        quorums = choose_quorums(topology, preferred, needed)
+        if quorums is None or not needs_all:
+            return quorums
+        chosen = {node_id for quorum in quorums for node_id in quorum}
+        usable = [node_id for node_id in preferred if node_id in chosen or not self._is_avoided(node_id)]
+        return choose_quorums(topology, usable, None)
 
     def _learn_watermarks(self, topology: Topology, replies: Mapping[int, PeerResult]) -> None:
         for reply in replies.values():
@@ -156,8 +167,10 @@ class RangeReader:
 
         async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
             requests = {node: self._context.for_epoch(topology.epoch, ReadRange(one)) for node, one in queries.items()}
-            timeout_s = min(DIGEST_TIMEOUT_S, (deadline_s - self._now_s()) / 2)
-            replies = await broadcast(self._context.transport, requests, timeout_s)
+            timeout_s = (deadline_s - self._now_s()) / 2
+            replies = await broadcast(
+                self._context.transport, requests, timeout_s, is_enough=bool, stragglers_s=DIGEST_STRAGGLERS_S
+            )
             self._avoid(node_id for node_id, reply in replies.items() if isinstance(reply, NoReply))
             self._learn_watermarks(topology, replies)
             blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}

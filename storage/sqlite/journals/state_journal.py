@@ -182,6 +182,11 @@ class StateJournal:
         return not self._active and not self._flushing and self._obsolete_up_to == self.last
 
     @property
+    def flushed_up_to(self) -> int:
+        """The number of the last journal entry whose states are all in the records table."""
+        return self._obsolete_up_to
+
+    @property
     def is_flushing(self) -> bool:
         """True while journalled states are being written to the records table."""
         return bool(self._flush_boundary)
