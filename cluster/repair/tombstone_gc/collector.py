@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from functools import partial
+from itertools import starmap
 
 import structlog
 
@@ -31,6 +32,10 @@ REPLY_TIMEOUT_S = 5.0
 """How long tombstone GC waits for a member to reply about its barrier, the guard against old writes before a purge."""
 PURGE_TIMEOUT_S = 30.0
 """The timeout of a request to purge tombstones. It is long because a replica may delete thousands of rows first."""
+PARTITIONS_AT_ONCE = 11
+"""The most partitions that are purged together. Their tombstones share database pages, which are then written once."""
+GROUP_S_MAX = 5.0
+"""A partition waits at most about this long for others to be purged with. Barriers expire much later."""
 FULL_PASS_EVERY = 30
 """One in this many GC passes also covers the partitions in which this node has nothing to purge, because other replicas
 may still hold tombstones there.
@@ -81,19 +86,30 @@ class TombstoneCollector:
         self._passes += 1
         is_full_pass = self._passes % FULL_PASS_EVERY == 0
         purged = 0
-        for partition, node_ids in enumerate(services.topology().replica_ids):
+        confirmed: list[tuple[tuple[int, ...], Purge]] = []
+        began_s = services.context.clock.monotonic_s()
+        topology = services.topology()
+        for partition, node_ids in enumerate(topology.replica_ids):
             leader = next(iter(services.context.peer_health.writable(node_ids, needs_space=False)), None)
-            if leader != services.node_id:
-                self.blocked_by.pop(partition, None)
-                continue
             try:
-                purged += await self._raise_watermark(partition, node_ids, is_full_pass)
+                if leader == services.node_id and (purge := await self._confirm(partition, node_ids, is_full_pass)):
+                    confirmed.append((node_ids, purge))
                 self.blocked_by.pop(partition, None)
             except _GcBlocked as blocked:
                 self.blocked_by[partition] = str(blocked)
             except StorageError as error:
                 self.blocked_by[partition] = str(error)
                 log.error("Tombstone GC failed to raise a partition's watermark", partition=partition, error=str(error))
+            is_due = (
+                services.context.clock.monotonic_s() > began_s + GROUP_S_MAX or partition == topology.partitions - 1
+            )
+            if is_due or len(confirmed) == PARTITIONS_AT_ONCE:
+                if services.topology() is not topology:
+                    self.blocked_by |= {purge.partition: MEMBERSHIP_CHANGING for _, purge in confirmed}
+                    break
+                purged += sum(await asyncio.gather(*starmap(self._purge, confirmed)))
+                confirmed.clear()
+                began_s = services.context.clock.monotonic_s()
         if purged:
             log.info("Purged tombstones", rows=purged)
 
@@ -126,35 +142,32 @@ class TombstoneCollector:
         ms = self._services.context.ballots.now_ms() - int(self._purge_after_s * 1000)
         return ballot_of(ms, 0, self._services.node_id) if ms > EPOCH_MS else None
 
-    async def _raise_watermark(self, partition: int, node_ids: tuple[int, ...], is_full_pass: bool) -> int:
-        """Purge a partition's old tombstones, if any, on all replicas. Return the number of rows purged locally.
+    async def _confirm(self, partition: int, node_ids: tuple[int, ...], is_full_pass: bool) -> Purge | None:
+        """Have all members confirm a higher GC watermark for a partition, and return the request that purges up to it.
 
-        This raises the GC watermark, the ballot up to which tombstones are purged. Raises _GcBlocked if that is not
-        possible now.
+        Return None if there is nothing to purge. Raises _GcBlocked if the watermark cannot be raised now.
         """
         services = self._services
         watermark = self._next_watermark()
         if watermark is None or watermark <= services.watermarks.gc_watermarks.get(partition, 0):
-            return 0
+            return None
         bounds = services.trees.partition_bounds(partition)
         if not is_full_pass and not await services.engine.purgeable(
             *bounds, watermark, unix_ms_of(watermark), PROBE_KEYS
         ):
-            return 0
+            return None
         topology = services.topology()
         if topology.change is not None or topology.replica_ids[partition] != node_ids:
             raise _GcBlocked(MEMBERSHIP_CHANGING)
         members = list(topology.by_node_id)
         self._require_healthy(members)
         if not await self._send_barrier_request(members, RaiseBarrier(partition, watermark)):
-            return 0
+            return None
         for node_id in node_ids:
             if node_id != services.node_id:
                 await self._compare(node_id, partition, watermark)
         await self._send_barrier_request(members, ConfirmBarrier(partition, watermark))
-        if services.topology() is not topology:
-            raise _GcBlocked(MEMBERSHIP_CHANGING)
-        return await self._purge(node_ids, Purge(partition, watermark))
+        return Purge(partition, watermark)
 
     def _require_healthy(self, members: Iterable[int]) -> None:
         is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)
