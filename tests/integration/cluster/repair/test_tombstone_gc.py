@@ -559,7 +559,7 @@ async def test_value_written_during_the_purge_of_its_tombstone_survives() -> Non
     watermark = await commit_barrier(cluster, b"key")
     load = node.engine.load
 
-    async def load_with_concurrent_write(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load_with_concurrent_write(keys: Sequence[bytes], **_: bool) -> dict[bytes, ReplicaState | CorruptState]:
         node.engine.load = load  # type: ignore[method-assign]
         found = await load(keys)
         assert b"key" in found

@@ -106,7 +106,7 @@ async def test_restore_displaces_a_record_that_is_evicted_meanwhile(monkeypatch:
     assert node.replica.peek(KEY) is not None
     load = node.engine.load
 
-    async def load_while_others_read(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load_while_others_read(keys: Sequence[bytes], **_: bool) -> dict[bytes, ReplicaState | CorruptState]:
         if b"other" not in keys:
             await cluster.send(0, ReadRecord(b"other", value=True))
             assert node.replica.peek(KEY) is None
@@ -145,7 +145,7 @@ async def test_load_that_started_before_a_restore_does_not_overwrite_it(monkeypa
     load = node.engine.load
     may_continue = asyncio.Event()
 
-    async def blocked_load(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
+    async def blocked_load(keys: Sequence[bytes], **_: bool) -> dict[bytes, ReplicaState | CorruptState]:
         found = await load(keys)
         await may_continue.wait()
         return found
@@ -185,7 +185,7 @@ async def test_key_that_was_never_stored_is_not_looked_up_on_disk(monkeypatch: p
     loaded = list[bytes]()
     load = node.engine.load
 
-    async def recording_load(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
+    async def recording_load(keys: Sequence[bytes], **_: bool) -> dict[bytes, ReplicaState | CorruptState]:
         loaded.extend(keys)
         return await load(keys)
 
