@@ -254,8 +254,10 @@ class StorageEngine(Protocol):
         A listing never returns or skips a corrupt row. It raises a StorageError that names the key.
         """
 
-    async def read_range(self, query: RangeQuery) -> RangeBlock:
+    async def read_range(self, query: RangeQuery, as_of_commit: int | None = None) -> RangeBlock:
         """Describe the committed records in the first part of a key range, as storage/ranges.py specifies.
+
+        With `as_of_commit`, a `commit_sequence`, the block need not show what later commits have changed.
 
         A digest may still cover dead records that have been dropped since. The checksums of all returned rows are
         verified. Raises StorageError if one of them is corrupt.

@@ -365,16 +365,21 @@ class Replica:
                 return Unhealthy(reason)
         return ScanReply(page.entries, page.complete)
 
-    async def read_range(self, query: RangeQuery) -> RangeReply | Unhealthy:
-        """Return a block of this replica's committed records, or Unhealthy if the block covers a corrupt key."""
+    async def read_range(self, query: RangeQuery, as_of_commit: int | None = None) -> RangeReply | Unhealthy:
+        """Return a block of this replica's committed records, or Unhealthy if the block covers a corrupt key.
+
+        With `as_of_commit`, the block need not show the changes of later commits of the storage engine.
+        """
         try:
             # Replicas differ less often if each first stores the writes that it has received. A write that renews an
             # expired value must not be missed, and it may first have to wait for a commit of the ballot clock.
-            for _ in range(0 if self._commits.blocked_by else 2 if query.dead_until_ms else 1):
+            for _ in range(
+                0 if self._commits.blocked_by or as_of_commit is not None else 2 if query.dead_until_ms else 1
+            ):
                 await self._commits.wait(self._commits.ticket)
             while True:
                 repaired_before = self.restorer.repaired_count
-                block = await self._engine.read_range(query)
+                block = await self._engine.read_range(query, as_of_commit)
                 if self.restorer.repaired_count == repaired_before:
                     break  # Otherwise the block may lack a key that was repaired while it was read.
         except StorageError as error:

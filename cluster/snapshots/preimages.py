@@ -65,6 +65,8 @@ class PreimageStore:
         self.used_s = now_s
         """When the snapshot was created or last used."""
         self.resumed = asyncio.Event()
+        self.commit_sequence: int | None = None
+        """A commit of the storage engine that includes every write in the snapshot, once there is one."""
         self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=data_directory)  # noqa: SIM115 - see close()
         self._locations: dict[bytes, tuple[int, int] | None] = {}
         """For each key changed since the snapshot, the (offset, size) of its saved record, or None if it had none."""
@@ -237,7 +239,9 @@ class SnapshotPreimages:
 
     async def _read(self, store: PreimageStore, request: ReadSnapshot | ReadSnapshotRange) -> PeerReply:
         # Wait until the writes that were only in memory when the snapshot was taken are on disk.
-        await self._services.commits.wait(self._services.commits.ticket)
+        if store.commit_sequence is None:
+            await self._services.commits.wait(self._services.commits.ticket)
+            store.commit_sequence = self._services.engine.commit_sequence
         if isinstance(request, ReadSnapshotRange):
             return await self._block(store, request.query)
         current = await self._services.replica.scan(
@@ -251,7 +255,9 @@ class SnapshotPreimages:
         """Read a block of the snapshot. The ballots, which show the changed keys, are read only if there are any."""
         while True:
             has_ballots = store.has_changes
-            current = await self._services.replica.read_range(with_ballots(query) if has_ballots else query)
+            current = await self._services.replica.read_range(
+                with_ballots(query) if has_ballots else query, store.commit_sequence
+            )
             if isinstance(current, Unhealthy):
                 return current
             records = {}

@@ -249,15 +249,20 @@ class SqliteEngine:
         matching = {key: state for key, state in journalled.items() if key.startswith(prefix) and key > (after or b"")}
         return _overlay_journal(page, matching, limit, values) if matching else page
 
-    async def read_range(self, query: RangeQuery) -> RangeBlock:
+    async def read_range(self, query: RangeQuery, as_of_commit: int | None = None) -> RangeBlock:
         """Read a block of a key range. Journalled writes in the range are flushed to the table first, or merged into
         the block if that fails.
         """
         start = query.keys.start
         end = query.keys.end
-        if not self._journal.is_write_blocked and self._journal.may_change_range(start, end):
+        last = self._journal.last if as_of_commit is None else min(self._journal.last, as_of_commit)
+
+        def is_needed() -> bool:
+            return self._journal.flushed_up_to < last and self._journal.may_change_range(start, end)
+
+        if not self._journal.is_write_blocked:
             with contextlib.suppress(RetryableWriteError):
-                await self._flush_with(self._write_rows, partial(self._journal.may_change_range, start, end))
+                await self._flush_with(self._write_rows, is_needed)
         fetch = self._usable_reader().fetch_step
         if not self._journal.is_write_blocked:
             return await self._ranges.read(fetch, query)

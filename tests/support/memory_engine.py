@@ -207,7 +207,7 @@ class MemoryEngine:
             value_bytes += entry.size
         return ScanPage(entries, complete=True)
 
-    async def read_range(self, query: RangeQuery) -> RangeBlock:
+    async def read_range(self, query: RangeQuery, as_of_commit: int | None = None) -> RangeBlock:
         self._check_usable()
         states = self.directory.states
         keys = sorted((key for key in states if key in query.keys), reverse=query.keys.reverse)

@@ -43,9 +43,9 @@ class TimedEngine(SqliteEngine):
         """Read one page of the keys with a prefix, and record how long that takes."""
         return await self._timed((), super().scan(prefix, after, limit, values, value_bytes_max))
 
-    async def read_range(self, query: RangeQuery) -> RangeBlock:
+    async def read_range(self, query: RangeQuery, as_of_commit: int | None = None) -> RangeBlock:
         """Read one block of a key range, and record how long that takes."""
-        return await self._timed((), super().read_range(query))
+        return await self._timed((), super().read_range(query, as_of_commit))
 
     async def _timed(self, keys: Sequence[bytes], read: Awaitable[T]) -> T:
         wait = self._recorder.begin(LOAD, join_keys(keys), monotonic())

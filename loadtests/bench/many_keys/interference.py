@@ -68,6 +68,7 @@ async def _run_jobs(urls: Sequence[str], keys: int, seconds: float, directory: P
             await run("count", jobs.count, repeat_for_s=seconds),
             await run("backup", partial(jobs.back_up, directory), repeat_for_s=seconds),
             await run("delete by prefix", jobs.delete),
+            await run("no job again", partial(asyncio.sleep, 2 * seconds)),
         ]
 
 

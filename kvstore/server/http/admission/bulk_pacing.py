@@ -15,7 +15,7 @@ BUSY_REQUESTS_PER_S = 400
 """A node is busy from this rate of single requests, which is about a fifth of what a small node can serve."""
 WINDOW_S = 0.25
 """The shortest time over which the rate of single requests is measured."""
-PAUSE_SHARE = 1.0
+PAUSE_SHARE = 2.0
 """The pause after a step, as a multiple of the time that the step took."""
 PAUSE_S_MAX = 0.1
 """The longest pause. A step that took longer was mostly waiting, for example for a slow replica."""
@@ -25,8 +25,8 @@ BULK_KEYS_MIN = 32
 """A request for fewer keys than this is not bulk work, and never waits."""
 BUSY_STEP_KEYS = 128
 """The number of keys in one step of a prefix delete on a busy node."""
-BUSY_SNAPSHOT_KEYS = 500
-"""The number of keys in one page of a backup on a busy node."""
+BUSY_PAGE_KEYS = 400
+"""The number of keys in one page of a backup, or of a listing for the Python client, on a busy node."""
 
 
 class BulkPacer:

@@ -11,6 +11,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from kvstore.api.error_mapping import expires_in_s
+from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.list_pages import PACKED_PAGE_TYPE, PackedPage
 from kvstore.api.paths import value_fields
 from kvstore.cluster.model.requests import (
@@ -21,6 +22,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
 from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from kvstore.server.http.pipeline import sessions
@@ -42,15 +44,14 @@ _PACKED_HEADERS = f"Content-Type: {PACKED_PAGE_TYPE}\r\n{NOSNIFF}Cache-Control: 
 async def list_keys(context: RequestContext) -> Response:
     """Respond with one page of the keys in the requested range."""
     params = context.params
-    bulk_keys = params.limit if params.limit > LIST_LIMIT else 0  # A page of the default size never waits.
-    async with context.service.overload.bulk.step(bulk_keys, params.timeout_s) as left_s:
-        context.params = replace(params, timeout_s=left_s) if left_s < params.timeout_s else params
-        page = await readable_page(context, params.after.encode(), params.limit)
+    is_packed = asks_for(context.request.headers, PACKED_PAGE_TYPE)
+    is_shortened = is_packed and context.service.overload.bulk.is_busy
+    page = await _paced_page(context, min(params.limit, BUSY_PAGE_KEYS) if is_shortened else params.limit)
     receipt = format_receipt(context.service.view, params.level, params.reads_needed, page.acks, page.replicas)
     headers = f"KV-Receipt: {receipt}\r\n{cors_headers(context.request)}"
     now_ms = context.service.wall_ms()
     cursor = None if page.next_after is None else page.next_after.decode()
-    if asks_for(context.request.headers, PACKED_PAGE_TYPE):
+    if is_packed:
         return Response(200, _PACKED_HEADERS + headers, msgpack.encode(PackedPage(page.entries, cursor, now_ms)))
     items = {"keys": [_list_item(row, now_ms) for row in page.entries]}
     return json_response(items if cursor is None else {**items, "next": cursor}, headers=headers)
@@ -59,13 +60,22 @@ async def list_keys(context: RequestContext) -> Response:
 async def count_keys(context: RequestContext) -> Response:
     """Respond with the number of keys that start with the requested prefix."""
     params = context.params
-    page = await readable_page(context, params.after.encode(), params.limit)
+    page = await _paced_page(context, params.limit)
     context.has_waited = (
         context.has_waited or not params.limit
     )  # A long count does not show that the node is overloaded.
     continuation = {} if page.next_after is None else {"next": page.next_after.decode()}
     receipt = batch_receipt(context.service.view, params.level)
     return json_response({"count": page.count, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+async def _paced_page(context: RequestContext, limit: int) -> ListOk:
+    """Read the requested page as a step of bulk work, unless it has no more keys than a page of the default size."""
+    params = context.params
+    keys = 0 if 0 < limit <= LIST_LIMIT else limit or LIST_LIMIT_MAX
+    async with context.service.overload.bulk.step(keys, params.timeout_s) as left_s:
+        context.params = replace(params, timeout_s=left_s) if left_s < params.timeout_s else params
+        return await readable_page(context, params.after.encode(), limit)
 
 
 async def readable_page(context: RequestContext, after: bytes, limit: int) -> ListOk:

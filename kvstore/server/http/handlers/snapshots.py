@@ -22,7 +22,7 @@ from kvstore.cluster.snapshots.restore import LOCK_PREFIX, STEP_TIMEOUT_S, VOTE_
 from kvstore.cluster.snapshots.service import PAGE_KEYS, SnapshotGone
 from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import Permission
-from kvstore.server.http.admission.bulk_pacing import BUSY_SNAPSHOT_KEYS
+from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
 from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.pipeline.context import RequestContext
@@ -63,7 +63,7 @@ async def read(context: RequestContext) -> Response:
     cursor = await context.read_json(SMALL_BODY_BYTES_MAX, lambda body: decode_strictly(body, SnapshotPageBody))
     context.has_waited = True
     bulk = context.service.overload.bulk
-    keys = BUSY_SNAPSHOT_KEYS if bulk.is_busy else PAGE_KEYS
+    keys = BUSY_PAGE_KEYS if bulk.is_busy else PAGE_KEYS
     with _snapshot_errors():
         async with bulk.step(keys, context.params.timeout_s):
             page = await context.service.backend.snapshots.page(context.name, cursor.after, keys)

@@ -391,9 +391,9 @@ def _with_random_delays(
 ) -> Callable[..., Coroutine[object, object, object]]:
     """Wrap an engine call in random delays, before and after the call reads the data."""
 
-    async def slow(*arguments: object) -> object:
+    async def slow(*arguments: object, **options: bool) -> object:
         await asyncio.sleep(random.choice([0, 0, 0.001, 0.01]))
-        found = await call(*arguments)
+        found = await call(*arguments, **options)
         await asyncio.sleep(random.choice([0, 0, 0.001, 0.01]))
         return found
 
