@@ -255,10 +255,10 @@ class SqliteEngine:
         """
         start = query.keys.start
         end = query.keys.end
-        last = self._journal.last if as_of_commit is None else min(self._journal.last, as_of_commit)
+        last_entry = self._journal.last if as_of_commit is None else min(self._journal.last, as_of_commit)
 
         def is_needed() -> bool:
-            return self._journal.flushed_up_to < last and self._journal.may_change_range(start, end)
+            return self._journal.flushed_up_to < last_entry and self._journal.may_change_range(start, end)
 
         if not self._journal.is_write_blocked:
             with contextlib.suppress(RetryableWriteError):
