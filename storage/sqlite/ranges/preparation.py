@@ -84,24 +84,32 @@ class SummaryPreparer:
                 count_before = self._since_quiet.count
                 await asyncio.sleep(QUIET_S)
                 if self._since_quiet.count == count_before:
-                    writes, self._since_quiet, self._recent = self._since_quiet, _Writes(), _Writes()
-                    await self._summarize(writes)
+                    self._recent = _Writes()
+                    if await self._summarize(self._since_quiet, stops_for_writes=True):
+                        self._since_quiet = self._recent
+                        self._recent = _Writes()
                 elif self._recent.count >= STEP_KEYS:
                     writes, self._recent = self._recent, _Writes()
                     if not await self._has_more_rows(writes.keys, ROWS_PER_KEY * writes.count):
                         await self._summarize(writes)
         self._task = None
 
-    async def _summarize(self, writes: _Writes) -> None:
-        """Read a range as if all its TTLs had run out. The summaries then become usable when they really have."""
+    async def _summarize(self, writes: _Writes, *, stops_for_writes: bool = False) -> bool:
+        """Read a range as if all its TTLs had run out. The summaries then become usable when they really have.
+
+        With `stops_for_writes`, give up and return False if the writes resume, because they would outdate the result.
+        """
         keys = writes.keys
         rows_left = ROWS_PER_KEY * writes.count
         while rows_left > 0:
+            if stops_for_writes and self._recent.count >= KEYS_MIN // 4:
+                return False
             query = RangeQuery(
                 keys, 0, 0, rows_left, slices=self.slices, dead_until_ms=UNLIMITED, live_after_ms=UNLIMITED
             )
             block = await self._read_range(query)
             if block.last is None:
-                return
+                break
             rows_left -= block.scanned
             keys = keys.after(block.last)
+        return True

@@ -47,10 +47,13 @@ class RangeScanner:
             if last is not None and (is_long or len(block.undecided) > UNDECIDED_MAX):
                 block.last = last
                 break
+            await self._wait_for_other_reader(keys)
             span, piece = self._cached_span(keys, query)
             if piece is None:
                 if (end := await key_at(fetch, span, PIECE_ROWS - 1)) is not None:
                     span = span.through(end)
+                if (other := self.cache.first_in(span)) is not None and other.piece is None:
+                    continue  # Another reader has started on this part in the meantime.
                 # Dead rows come in long runs, so the piece after a long dead one is first assumed to be dead too.
                 if not query.limit or is_in_dead_run:
                     piece = await self._summarize(fetch, span, query)
@@ -75,6 +78,11 @@ class RangeScanner:
             last = _last_key(piece, keys) or last
             keys = _behind(keys, span)
         return block
+
+    async def _wait_for_other_reader(self, keys: KeyRange) -> None:
+        """If the first cached range in `keys` is being read, wait for its summary instead of computing it again."""
+        if (interval := self.cache.first_in(keys)) is not None and interval.piece is None:
+            await interval.is_read.wait()
 
     def _cached_span(self, keys: KeyRange, query: RangeQuery) -> tuple[KeyRange, Piece | None]:
         """Return the first part of `keys`, up to a boundary of a cached range, and its piece if that is usable."""

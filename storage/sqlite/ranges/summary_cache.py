@@ -6,9 +6,10 @@ pieces that have changed since its last request are read from the database.
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.sqlite.ranges.pieces import Piece
@@ -32,6 +33,7 @@ class Interval:
     slices: int
     watermarks: tuple[int, ...]
     piece: Piece | None = None
+    is_read: asyncio.Event = field(default_factory=asyncio.Event)
 
     def piece_for(self, query: RangeQuery) -> Piece | None:
         """Return the cached piece, unless expiry times or GC watermarks would give the query another result."""
@@ -79,6 +81,7 @@ class SummaryCache:
 
         The range may be merged with the one that was read before it, in the direction that `reverse` gives.
         """
+        interval.is_read.set()
         position = bisect_left(self._starts, interval.start)
         if position < len(self._intervals) and self._intervals[position] is interval:
             if piece is None or piece.block.undecided:
