@@ -14,8 +14,6 @@ from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 
-from msgspec.structs import replace
-
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
@@ -35,7 +33,7 @@ from kvstore.storage.engine import (
     StorageBatch,
     StorageError,
 )
-from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
@@ -266,15 +264,8 @@ class SqliteEngine:
         fetch = self._usable_reader().fetch_step
         if not self._journal.is_write_blocked:
             return await self._ranges.read(fetch, query)
-        journalled = {key: state.record for key, state in self._journal.all().items() if start <= key < end}
-        last = None
-        if 0 < query.limit < len(journalled):  # The journal alone could take the block far beyond its limit.
-            last = sorted(journalled, reverse=query.keys.reverse)[query.limit - 1]
-            query = replace(query, keys=query.keys.through(last))
-        block = await self._ranges.read(fetch, with_ballots(query))
-        overlay(block, journalled, query)
-        block.last = block.last or last
-        return block
+        journalled = {key: state.record for key, state in self._journal.all().items()}
+        return await self._ranges.read_with_overlay(fetch, query, journalled)
 
     def expect_range_slices(self, slices: int) -> None:
         """Say how many slices the summaries that are computed in the background must have, and drop the others."""

@@ -68,9 +68,6 @@ class Piece(NamedTuple):
         return not any(live or undecided for _, _, live, undecided in self.block.summaries.values())
 
 
-NO_ROWS = Piece(RangeBlock(), None, None, UNLIMITED, 0, BALLOT_MAX)
-
-
 async def key_at(fetch: Fetch, keys: KeyRange, offset: int) -> bytes | None:
     """Return the key of the row at position `offset` in the range, or None. This reads only the index of keys."""
     rows = await fetch(f"SELECT key {_IN_RANGE} {_order(keys)} LIMIT 1 OFFSET ?3", (keys.start, keys.end, offset))

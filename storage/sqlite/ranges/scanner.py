@@ -5,12 +5,15 @@ Each piece is read at one moment, but different pieces are not. That is enough, 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
-from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
+from kvstore.storage.record import Record
 from kvstore.storage.sqlite.ranges.pieces import (
-    NO_ROWS,
     Fetch,
+    Fit,
     Piece,
     fit_to_limits,
     key_at,
@@ -47,42 +50,71 @@ class RangeScanner:
             if last is not None and (is_long or len(block.undecided) > UNDECIDED_MAX):
                 block.last = last
                 break
-            await self._wait_for_other_reader(keys)
-            span, piece = self._cached_span(keys, query)
-            if piece is None:
-                if (end := await key_at(fetch, span, PIECE_ROWS - 1)) is not None:
-                    span = span.through(end)
-                if (other := self.cache.first_in(span)) is not None and other.piece is None:
-                    continue  # Another reader has started on this part in the meantime.
-                # Dead rows come in long runs, so the piece after a long dead one is first assumed to be dead too.
-                if not query.limit or is_in_dead_run:
-                    piece = await self._summarize(fetch, span, query)
-                if piece is None or (query.limit and not piece.is_dead):
-                    fit = await fit_to_limits(fetch, span, query)
-                    leading = span if fit.first is None else span.before(fit.first)
-                    piece = None if leading.is_empty else await self._summarize(fetch, leading, query)
-                    if piece is not None and piece.is_dead:  # It is not dead if a write came between the queries.
-                        block.extend(piece.block)
-                        rows_read += piece.block.scanned
-                        last = _last_key(piece, keys) or last
-                        span = _behind(span, leading)
-                    block.last = fit.last
-                    span = span if fit.last is None else span.through(fit.last)
-                    is_in_dead_run = fit.first is None
-                    piece = NO_ROWS if span.is_empty else await read_piece(fetch, span, query)
-                    query = _reduced(query, fit.records, fit.value_bytes)
-                rows_read += piece.block.scanned
-            block.extend(piece.block)
+            span, cached = await self._next_span(fetch, keys, query)
+            pieces = [cached] if cached is not None else []
+            if cached is None:
+                pieces, fit = await self._read_span(fetch, span, query, expects_dead=is_in_dead_run)
+                rows_read += sum(piece.block.scanned for piece in pieces)
+                is_in_dead_run = fit.first is None
+                block.last = fit.last
+                query = _reduced(query, fit)
+            for piece in pieces:
+                block.extend(piece.block)
+                last = (piece.first_key if keys.reverse else piece.last_key) or last
             if block.last is not None:
                 break
-            last = _last_key(piece, keys) or last
             keys = _behind(keys, span)
         return block
 
-    async def _wait_for_other_reader(self, keys: KeyRange) -> None:
-        """If the first cached range in `keys` is being read, wait for its summary instead of computing it again."""
-        if (interval := self.cache.first_in(keys)) is not None and interval.piece is None:
-            await interval.is_read.wait()
+    async def read_with_overlay(
+        self, fetch: Fetch, query: RangeQuery, records: Mapping[bytes, Record | None]
+    ) -> RangeBlock:
+        """Return the block for a query, with `records` in place of the rows. This is slow, and uses no cache."""
+        keys = sorted(filter(query.keys.__contains__, records), reverse=query.keys.reverse)
+        last = None
+        if 0 < query.limit < len(keys):  # These records alone could take the block far beyond its limit.
+            last = keys[query.limit - 1]
+            query = replace(query, keys=query.keys.through(last))
+        block = await self.read(fetch, with_ballots(query))
+        overlay(block, records, query)
+        block.last = block.last or last
+        return block
+
+    async def _next_span(self, fetch: Fetch, keys: KeyRange, query: RangeQuery) -> tuple[KeyRange, Piece | None]:
+        """Return the first part of `keys` with its cached piece, or else a part of at most PIECE_ROWS rows with None.
+
+        If another reader is computing the summary of that part, wait for it instead of doing the same work.
+        """
+        while True:
+            if (other := self.cache.first_in(keys)) is not None and other.piece is None:
+                await other.is_read.wait()
+            span, piece = self._cached_span(keys, query)
+            if piece is None and (end := await key_at(fetch, span, PIECE_ROWS - 1)) is not None:
+                span = span.through(end)
+            if (other := self.cache.first_in(span)) is None or other.piece is not None:
+                return span, piece
+
+    async def _read_span(
+        self, fetch: Fetch, span: KeyRange, query: RangeQuery, *, expects_dead: bool
+    ) -> tuple[list[Piece], Fit]:
+        """Read `span` until the query's limits are reached. Dead rows at its start become a piece that can be cached.
+
+        Dead rows come in long runs. With `expects_dead`, the search for other rows is skipped unless there are any.
+        """
+        if not query.limit or expects_dead:
+            piece = await self._summarize(fetch, span, query)
+            if not query.limit or piece.is_dead:
+                return [piece], Fit(None, None, 0, 0)
+        fit = await fit_to_limits(fetch, span, query)
+        pieces = []
+        leading = span if fit.first is None else span.before(fit.first)
+        # The leading rows are no longer all dead if a write came between the two queries.
+        if not leading.is_empty and (piece := await self._summarize(fetch, leading, query)).is_dead:
+            pieces.append(piece)
+            span = _behind(span, leading)
+        if not span.is_empty:
+            pieces.append(await read_piece(fetch, span if fit.last is None else span.through(fit.last), query))
+        return pieces, fit
 
     def _cached_span(self, keys: KeyRange, query: RangeQuery) -> tuple[KeyRange, Piece | None]:
         """Return the first part of `keys`, up to a boundary of a cached range, and its piece if that is usable."""
@@ -125,14 +157,11 @@ def _behind(keys: KeyRange, part: KeyRange) -> KeyRange:
     return keys.within(keys.start, part.start) if keys.reverse else keys.within(part.end, keys.end)
 
 
-def _last_key(piece: Piece, keys: KeyRange) -> bytes | None:
-    return piece.first_key if keys.reverse else piece.last_key
-
-
 def _is_cacheable(query: RangeQuery) -> bool:
     return not query.wants_ballots and not query.wants_fenced_keys
 
 
-def _reduced(query: RangeQuery, found: int, value_bytes: int) -> RangeQuery:
-    """Return the query for the rest of a block that already has `found` records with `value_bytes` bytes of values."""
-    return replace(query, limit=query.limit - found, bytes_max=query.bytes_max and query.bytes_max - value_bytes)
+def _reduced(query: RangeQuery, fit: Fit) -> RangeQuery:
+    """Return the query for the rest of a block that already has the records of `fit`."""
+    bytes_max = query.bytes_max and query.bytes_max - fit.value_bytes
+    return replace(query, limit=query.limit - fit.records, bytes_max=bytes_max)

@@ -150,3 +150,29 @@ async def test_value_that_corruption_has_removed_does_not_pass_for_a_tombstone(d
     with closing(sqlite3.connect(next(tmp_path.glob("*.db")), isolation_level=None)) as other:
         other.execute(f"UPDATE records SET value = {value}")
     assert list((await database.read_range(RangeQuery(ALL_KEYS))).undecided) == [b"a"]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_journalled_writes_are_listed_in_bounded_blocks_when_the_disk_is_full(database, reverse):
+    await write(database, {key: Record(8, 8, False, b"old") for key in KEYS[::2]})
+    await database.flush_journal()
+    await write(database, {key: Record(9, 9, False, None if key in KEYS[::3] else b"new") for key in KEYS[20:]})
+    database._journal.is_write_blocked = True
+    query = RangeQuery(replace(ALL_KEYS, reverse=reverse), 10, 1 << 20, wants_rows=True)
+    blocks = [await database.read_range(query)]
+    while blocks[-1].last is not None:
+        blocks.append(await database.read_range(replace(query, keys=query.keys.after(blocks[-1].last))))
+    database._journal.is_write_blocked = False
+    assert max(len(block.rows) for block in blocks) <= 20
+    assert [row for block in blocks for row in block.rows] == (
+        await database.read_range(replace(query, limit=500))
+    ).rows
+
+
+async def test_purge_of_tombstones_below_the_watermark_does_not_change_the_digest(database):
+    await write(database, {key: Record(n + 1, n + 1, False, None) for n, key in enumerate(KEYS)})
+    query = RangeQuery(ALL_KEYS, watermarks=(100,))
+    before = await database.read_range(query)
+    await database.write(StorageBatch(drop=set(KEYS[:100])))
+    database.expect_range_slices(1)  # This empties the cache.
+    assert (await database.read_range(query)).summaries == before.summaries != {}
