@@ -225,6 +225,7 @@ class SqliteEngine:
     ) -> None:
         """Flush the states that are in the journal now, but stop as soon as `is_needed()` returns False."""
         last = self._journal.last
+        self._journal.note_table_read()
         while self._journal.flushed_up_to < last and is_needed():
             self._journal.request_flush()
             if not self._journal.is_flushing:

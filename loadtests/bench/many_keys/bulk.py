@@ -30,7 +30,14 @@ async def _compare(running: Sequence[MeasuredSystem], keys: int, seconds: float,
         print_row([title, *(f"{each_s:.3f}" for each_s in times_s), *ratios])
 
     async def time_jobs(title: str, jobs: Sequence[Job]) -> None:
-        show(title, [await time_s(job) for job in jobs])
+        times_s = [await time_s(jobs[0])]
+        try:
+            times_s += [await time_s(job) for job in jobs[1:]]
+        except click.ClickException as error:  # etcd times out when it deletes a million keys on a small machine.
+            click.echo(f"etcd failed to {title}: {error}", err=True)
+            print_row([title, f"{times_s[0]:.3f}", "failed", ""])
+        else:
+            show(title, times_s)
 
     async def time_calls(title: str, calls: Sequence[Call]) -> None:
         show(f"{CALLS:,} {title}", [CALLS / await call_rate(call, CALLERS, seconds) for call in calls])

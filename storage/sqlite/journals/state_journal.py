@@ -226,6 +226,10 @@ class StateJournal:
         """Adjust the number of keys at which a flush starts to the size of the database (see FLUSH_ROWS_MAX)."""
         self._rows_max = max(FLUSH_ROWS, min(database_pages, FLUSH_ROWS_MAX)) * self._jitter
 
+    def note_table_read(self) -> None:
+        """Let the next small transactions write their rows directly, because a query may need them again soon."""
+        self._small_commits = 0
+
     def request_flush(self) -> None:
         """Start flushing the journalled states to the records table, unless a flush is already in progress."""
         self._small_commits = 0

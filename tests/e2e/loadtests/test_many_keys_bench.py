@@ -29,7 +29,7 @@ def test_each_benchmark_prints_its_table(monkeypatch: pytest.MonkeyPatch) -> Non
         for module in (systems, queue, scale, dead):
             monkeypatch.setattr(module, "fresh_cluster", lambda *_, **__: nullcontext(cluster))
         assert len(rows_of(bulk.command, "--keys 200 --seconds 0.01")) == 8
-        assert len(rows_of(interference.command, "--keys 200 --seconds 0.2")) == 6
+        assert len(rows_of(interference.command, "--keys 200 --seconds 0.2")) == 7
         assert [row[0] for row in rows_of(queue.command, "--minutes 0.005 --queues 1")] == ["1"]
         assert [row[0] for row in rows_of(scale.command, "--keys 200 count")] == ["load", "count"]
         (row,) = rows_of(dead.command, "--keys 200 --kind deleted --members one-killed --level strong")
