@@ -127,7 +127,7 @@ class KvstoreJobs:
 
 
 class EtcdJobs:
-    """The same jobs on etcd, through one gRPC client per member. Count, backup and delete run as etcdctl commands."""
+    """Runs the same jobs on etcd, with one gRPC client per member. The count, backup and delete use etcdctl."""
 
     def __init__(self, clients: Sequence[Any], urls: Sequence[str], keys: int) -> None:
         self._clients = clients
