@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sqlite3
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -37,8 +37,9 @@ from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
+from kvstore.storage.sqlite.journals.flusher import JournalFlusher, jitter_of
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
-from kvstore.storage.sqlite.journals.state_journal import FLUSH_AFTER_S, CommitPlan, StateJournal
+from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
 from kvstore.storage.sqlite.ranges.pieces import key_at
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
@@ -51,23 +52,6 @@ from kvstore.storage.sqlite.writer import SqliteWriter
 
 T = TypeVar("T")
 
-IDLE_S = 0.02
-"""If nothing was committed for this long, journalled writes are copied to their table rows in a separate transaction.
-"""
-BULK_KEYS = 8_192
-FLUSH_AFTER_BULK_S = 0.25
-"""A journal with at least BULK_KEYS keys is flushed after this long without a new entry.
-
-The work that a bulk load leaves behind then does not slow down the listings and writes that follow it.
-"""
-JITTER_MIN = 0.6
-"""The lower bound of a per-node random factor that scales how often journalled writes are flushed to the table.
-
-All replicas of a key receive the same writes. Without jitter, they would flush and checkpoint at the same moment. With
-jitter, a majority keeps responding while one replica pauses for about 0.1 seconds.
-"""
-JITTER_MAX = 1.4
-"""The upper bound of a per-node random factor that scales how often journalled writes are flushed to the table."""
 PAGE_CACHE_BYTES_MAX = 32 * 1024 * 1024
 """The total size of SQLite's page caches: half for the writer and half for the readers.
 
@@ -104,17 +88,13 @@ class SqliteEngine:
         self.metadata: dict[str, bytes] = {}
         self.leaves: dict[int, int] = {}
         self._journal = StateJournal({}, 0, JournalSlots())
+        self._flusher = self._create_flusher()
         self._ranges = RangeScanner()
         self._preparer = SummaryPreparer(partial(SqliteEngine.read_range, self), self._has_more_rows)
-        self._jitter = 1.0
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""
         self._write_turn = asyncio.Lock()
         """Makes writers take turns, so that the many transactions of a journal flush do not hold up other writes."""
-        self._flush_turn = asyncio.Lock()
-        """Lets only one of the tasks that need a journal flush queue a transaction at a time."""
-        self._flush_timer: asyncio.TimerHandle | None = None
-        self._flush_task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
         self._closing: asyncio.Task[None] | None = None
 
@@ -150,12 +130,17 @@ class SqliteEngine:
             self.commit_sequence = self._writer.commit_sequence
             self.metadata = dict(self._writer.metadata)
             self.leaves = self._writer.leaf_sums.current()
-            self._jitter = _jitter_of(self.incarnation)
             self._journal = StateJournal(
-                self._writer.journalled, self._writer.last_entry, self._writer.journal_slots, self._jitter
+                self._writer.journalled,
+                self._writer.last_entry,
+                self._writer.journal_slots,
+                jitter_of(self.incarnation),
             )
             self._writer.journalled = {}
-            self._schedule_idle_flush()
+            self._flusher = self._create_flusher()
+            if self._closing is not None:
+                self._flusher.stop()
+            self._flusher.schedule_idle_flush()
             self._reader = await SqliteReader.open(self._directory.database, self._reader_cache_bytes, self._thread)
             self._reader.has_legacy_indexes = self.legacy_indexes_reason is not None
         except sqlite3.Error as error:
@@ -211,28 +196,18 @@ class SqliteEngine:
 
     async def flush_journal(self) -> None:
         """Copy all journalled writes to the records table, so that queries see them. Raises the errors of write()."""
-        await self._flush_with(self._write_rows)
+        await self._flusher.flush()
 
-    async def _write_rows(self, batch: StorageBatch) -> None:
+    def _create_flusher(self) -> JournalFlusher:
+        return JournalFlusher(self._journal, self._commit_flush_step, lambda: self.commit_sequence)
+
+    async def _commit_flush_step(self, batch: StorageBatch) -> None:
+        """Commit a batch for the flusher, and report a failure to `on_failure`, because no writer may be waiting."""
         try:
             await self.write(batch)
         except CommitFailed as failure:
             self._on_failure(failure)
             raise
-
-    async def _flush_with(
-        self, write: Callable[[StorageBatch], Awaitable[None]], is_needed: Callable[[], bool] = lambda: True
-    ) -> None:
-        """Flush the states that are in the journal now, but stop as soon as `is_needed()` returns False."""
-        last = self._journal.last
-        self._journal.note_table_read()
-        while self._journal.flushed_up_to < last and is_needed():
-            self._journal.request_flush()
-            if not self._journal.is_flushing:
-                return
-            async with self._flush_turn:
-                if self._journal.is_flushing and self._journal.flushed_up_to < last:
-                    await write(StorageBatch())
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
@@ -261,7 +236,7 @@ class SqliteEngine:
 
         if not self._journal.is_write_blocked:
             with contextlib.suppress(RetryableWriteError):
-                await self._flush_with(self._write_rows, is_needed)
+                await self._flusher.flush(is_needed)
         fetch = self._usable_reader().fetch_step
         if not self._journal.is_write_blocked:
             return await self._ranges.read(fetch, query)
@@ -391,6 +366,7 @@ class SqliteEngine:
         may do that.
         """
         if self._closing is None:
+            self._flusher.stop()
             self._closing = asyncio.get_running_loop().create_task(self._close())
         await asyncio.shield(self._closing)
 
@@ -398,13 +374,11 @@ class SqliteEngine:
         if self._thread is None:
             return
         self._preparer.stop()
-        if self._flush_timer is not None:
-            self._flush_timer.cancel()
         if self._in_flight is not None:
             await self._in_flight
         if self._reader is not None and self._failure is None:
             with contextlib.suppress(StorageError):  # If the flush fails, the next start replays the journal.
-                await self._flush_with(self._transact)
+                await self._flusher.flush(commit=self._transact)
         if self._reader is not None:
             await self._reader.close()
         try:
@@ -437,37 +411,9 @@ class SqliteEngine:
                 self._preparer.note(batch.states)
             if plan.obsolete_up_to:
                 self._journal.scale_to(self._directory.pages_in_database())
-            self._schedule_idle_flush()
+            self._flusher.schedule_idle_flush()
         elif isinstance(outcome, RetryableWriteError):
             self._journal.on_rolled_back(plan)
-
-    def _schedule_idle_flush(self) -> None:
-        if self._flush_timer is None and self._closing is None and not self._journal.is_empty:
-            after_s = (FLUSH_AFTER_BULK_S if len(self._journal) >= BULK_KEYS else FLUSH_AFTER_S) * self._jitter
-            last = self._journal.last
-            self._flush_timer = asyncio.get_running_loop().call_later(after_s, self._flush_if_idle, last)
-
-    def _flush_if_idle(self, last: int) -> None:
-        self._flush_timer = None
-        if self._journal.last != last:
-            self._schedule_idle_flush()
-        elif self._closing is None and self._failure is None:
-            self._flush_task = asyncio.get_running_loop().create_task(self._flush_in_background())
-
-    async def _flush_in_background(self) -> None:
-        """Copy journalled writes to the records table a few rows at a time, as part of ordinary write transactions.
-
-        If no writes arrive, this task commits empty batches to make progress. On a full disk it stops, and the
-        remaining states stay in the journal.
-        """
-        self._journal.request_flush()
-        with contextlib.suppress(StorageError):
-            while self._journal.is_flushing:
-                idle_at = self.commit_sequence
-                await asyncio.sleep(IDLE_S)
-                while self._journal.is_flushing and self.commit_sequence == idle_at:
-                    await self._write_rows(StorageBatch())
-                    idle_at += 1
 
     def _on_repair_finished(self, outcome: int | BaseException) -> None:
         self._ranges.cache.clear()
@@ -479,6 +425,7 @@ class SqliteEngine:
         """If `outcome` is an error that may have left a partial write, make the engine reject all further calls."""
         if isinstance(outcome, BaseException) and not isinstance(outcome, (RetryableWriteError, RepairFailed)):
             self._failure = outcome
+            self._flusher.stop()
 
     async def _in_thread(self, work: Callable[[], T], on_done: OnDone[T] | None = None) -> T:
         """Run `work` in the writer thread and return its result. `on_done` runs even if the caller is cancelled."""
@@ -497,11 +444,3 @@ def _overlay_journal(page: ScanPage, states: Mapping[bytes, ReplicaState], limit
             entries[key] = ScanEntry.from_record(key, state.record, values)
     found = [entries[key] for key in sorted(entries)]
     return ScanPage(found[:limit], page.complete and len(found) <= limit)
-
-
-def _jitter_of(incarnation: str) -> float:
-    """Return a factor that makes each node flush its journal at different times than the other replicas do.
-
-    The factor is derived from the data directory's random id, and lies between JITTER_MIN and JITTER_MAX.
-    """
-    return JITTER_MIN + (JITTER_MAX - JITTER_MIN) * int(incarnation[:4], 16) / 0xFFFF

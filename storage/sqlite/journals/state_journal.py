@@ -73,11 +73,6 @@ FLUSH_ROWS_PER_STATE = 4
 
 This keeps small commits fast.
 """
-FLUSH_AFTER_S = 4.0
-"""The journal is flushed after this long without a new entry, so that a restart has little to replay.
-
-A busy node does not flush on a timer, because that would write rows more often than necessary.
-"""
 
 JournalEntry = list[tuple[bytes, ReplicaState | None]]
 """The (key, state) pairs in one journal entry. A state of None means that the table is up to date for that key."""
@@ -138,7 +133,7 @@ class StateJournal:
             jitter: A factor for the row and byte thresholds at which journalled states are written to the records
                 table.
         """
-        self._jitter = jitter
+        self.jitter = jitter
         self._rows_max = FLUSH_ROWS * jitter
         self._bytes_max = FLUSH_BYTES * jitter
         self._slots = slots
@@ -224,7 +219,7 @@ class StateJournal:
 
     def scale_to(self, database_pages: int) -> None:
         """Adjust the number of keys at which a flush starts to the size of the database (see FLUSH_ROWS_MAX)."""
-        self._rows_max = max(FLUSH_ROWS, min(database_pages, FLUSH_ROWS_MAX)) * self._jitter
+        self._rows_max = max(FLUSH_ROWS, min(database_pages, FLUSH_ROWS_MAX)) * self.jitter
 
     def note_table_read(self) -> None:
         """Let the next small transactions write their rows directly, because a query may need them again soon."""

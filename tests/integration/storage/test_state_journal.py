@@ -26,9 +26,10 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.engine import JITTER_MAX, JITTER_MIN, SqliteEngine
+from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.integrity import blob_checksum
 from kvstore.storage.sqlite.journals import leaf_sums, state_journal
+from kvstore.storage.sqlite.journals.flusher import JITTER_MAX, JITTER_MIN
 from kvstore.storage.sqlite.journals.journal_slots import (
     OBSOLETE_MARKER_SLOT,
     JournalSlot,
@@ -206,10 +207,10 @@ async def test_each_data_directory_has_its_own_stable_jitter(tmp_path: Path) -> 
     jitters = set()
     for number in range(8):
         engine = await open_engine(tmp_path / str(number))
-        jitters.add(engine._jitter)
+        jitters.add(engine._journal.jitter)
         await engine.close()
         reopened = await open_engine(tmp_path / str(number))
-        jitters.add(reopened._jitter)
+        jitters.add(reopened._journal.jitter)
         await reopened.close()
     assert len(jitters) == 8
     assert JITTER_MIN <= min(jitters) < max(jitters) <= JITTER_MAX
@@ -255,7 +256,7 @@ async def test_small_batch_is_written_directly_to_the_table(tmp_path: Path) -> N
 
 
 async def test_idle_engine_flushes_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.storage.sqlite.engine.FLUSH_AFTER_S", 0.01)
+    monkeypatch.setattr("kvstore.storage.sqlite.journals.flusher.FLUSH_AFTER_S", 0.01)
     monkeypatch.setattr(state_journal, "FLUSH_STEP", 7)
     engine = await open_engine(tmp_path)
     await engine.write(StorageBatch(MANY_STATES))
@@ -281,11 +282,11 @@ async def test_idle_flush_is_skipped_while_new_entries_arrive(tmp_path: Path) ->
     await engine.write(StorageBatch(MANY_STATES))
     before = engine._journal.last
     await engine.write(StorageBatch(MANY_STATES))
-    engine._flush_if_idle(before)
-    assert engine._flush_task is None
-    engine._flush_if_idle(engine._journal.last)
-    assert engine._flush_task is not None
-    await engine._flush_task
+    engine._flusher._flush_if_idle(before)
+    assert engine._flusher._task is None
+    engine._flusher._flush_if_idle(engine._journal.last)
+    assert engine._flusher._task is not None
+    await engine._flusher._task
     assert await count_table_rows(tmp_path) == len(MANY_STATES)
     await engine.close()
 
@@ -366,7 +367,7 @@ async def test_failed_flush_is_reported_as_a_failed_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flush_on_read: bool
 ) -> None:
     failures: list[BaseException] = []
-    monkeypatch.setattr("kvstore.storage.sqlite.engine.FLUSH_AFTER_S", 1e6 if flush_on_read else 0.01)
+    monkeypatch.setattr("kvstore.storage.sqlite.journals.flusher.FLUSH_AFTER_S", 1e6 if flush_on_read else 0.01)
     engine = SqliteEngine(tmp_path, on_failure=failures.append)
     await engine.open()
     await engine.write(StorageBatch(MANY_STATES))

@@ -1,0 +1,119 @@
+"""Schedules and runs the transactions that copy the state journal to the records table.
+
+During a flush, every transaction copies some rows (state_journal.py chooses them). A busy node therefore completes a
+flush as part of its ordinary writes. This module commits empty batches in the two cases where that is not enough: a
+query needs the rows now, or no more writes arrive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+
+from kvstore.storage.engine import StorageBatch, StorageError
+from kvstore.storage.sqlite.journals.state_journal import StateJournal
+
+FLUSH_AFTER_S = 4.0
+"""The journal is flushed after this long without a new entry, so that a restart has little to replay.
+
+A busy node does not flush on a timer, because that would write rows more often than necessary.
+"""
+BULK_KEYS = 8_192
+"""A journal with at least this many keys is treated as the result of a bulk load."""
+FLUSH_AFTER_BULK_S = 0.25
+"""A journal with at least BULK_KEYS keys is flushed after this long without a new entry.
+
+The work that a bulk load leaves behind then does not slow down the listings and writes that follow it.
+"""
+IDLE_S = 0.02
+"""A background flush commits transactions of its own only if nothing else was committed for this long."""
+JITTER_MIN = 0.6
+"""The lower bound of a per-node random factor that scales how often journalled writes are flushed to the table.
+
+All replicas of a key receive the same writes. Without jitter, they would flush and checkpoint at the same moment. With
+jitter, a majority keeps responding while one replica pauses for about 0.1 seconds.
+"""
+JITTER_MAX = 1.4
+"""The upper bound of a per-node random factor that scales how often journalled writes are flushed to the table."""
+
+Commit = Callable[[StorageBatch], Awaitable[None]]
+
+
+class JournalFlusher:
+    """Flushes a state journal on demand, and in the background when no new entries arrive."""
+
+    def __init__(self, journal: StateJournal, commit: Commit, commit_sequence: Callable[[], int]) -> None:
+        """Create a flusher that has no flush scheduled yet.
+
+        Args:
+            journal: The journal to flush.
+            commit: Commits a batch as one transaction.
+            commit_sequence: Returns the sequence number of the engine's last commit.
+        """
+        self._journal = journal
+        self._commit = commit
+        self._commit_sequence = commit_sequence
+        self._turn = asyncio.Lock()
+        """Lets only one of the tasks that need a flush queue a transaction at a time."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._is_stopped = False
+
+    async def flush(self, is_needed: Callable[[], bool] = lambda: True, *, commit: Commit | None = None) -> None:
+        """Flush the states that are in the journal now, but stop as soon as `is_needed()` returns False.
+
+        An engine that is closing rejects ordinary commits, so it passes another `commit` function for its last flush.
+        """
+        journal = self._journal
+        last = journal.last
+        journal.note_table_read()
+        while journal.flushed_up_to < last and is_needed():
+            journal.request_flush()
+            if not journal.is_flushing:
+                return
+            async with self._turn:
+                if journal.is_flushing and journal.flushed_up_to < last:
+                    await (commit or self._commit)(StorageBatch())
+
+    def schedule_idle_flush(self) -> None:
+        """Start a timer that flushes the journal unless a new entry arrives first. Call this after every commit."""
+        if self._timer is None and not self._is_stopped and not self._journal.is_empty:
+            after_s = (FLUSH_AFTER_BULK_S if len(self._journal) >= BULK_KEYS else FLUSH_AFTER_S) * self._journal.jitter
+            self._timer = asyncio.get_running_loop().call_later(after_s, self._flush_if_idle, self._journal.last)
+
+    def stop(self) -> None:
+        """Start no more background flushes. A flush that is already running ends when its next commit is rejected."""
+        self._is_stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _flush_if_idle(self, last: int) -> None:
+        self._timer = None
+        if self._journal.last != last:
+            self.schedule_idle_flush()
+        else:
+            self._task = asyncio.get_running_loop().create_task(self._flush_in_background())
+
+    async def _flush_in_background(self) -> None:
+        """Copy journalled writes to the records table a few rows at a time, as part of ordinary write transactions.
+
+        If no writes arrive, this task commits empty batches to make progress. On a full disk it stops, and the
+        remaining states stay in the journal.
+        """
+        self._journal.request_flush()
+        with contextlib.suppress(StorageError):
+            while self._journal.is_flushing:
+                idle_at = self._commit_sequence()
+                await asyncio.sleep(IDLE_S)
+                while self._journal.is_flushing and self._commit_sequence() == idle_at:
+                    await self._commit(StorageBatch())
+                    idle_at += 1
+
+
+def jitter_of(incarnation: str) -> float:
+    """Return a factor that makes each node flush its journal at different times than the other replicas do.
+
+    The factor is derived from the data directory's random id, and lies between JITTER_MIN and JITTER_MAX.
+    """
+    return JITTER_MIN + (JITTER_MAX - JITTER_MIN) * int(incarnation[:4], 16) / 0xFFFF
