@@ -1,4 +1,4 @@
-"""The asynchronous client. Its methods for single keys are in keys.py.
+"""The asynchronous client. Its methods for single keys are in keys.py and atomic_operations.py.
 
 sync_client.py offers the same methods without `await` and shows the same docstrings, so they must suit both clients.
 """
@@ -29,7 +29,8 @@ from kvstore.backends.arguments import (
     to_wait_seconds,
 )
 from kvstore.backends.store import BatchResults, Store
-from kvstore.client.keys import AsyncKeys, exists_as_version_mismatch
+from kvstore.client.base import exists_as_version_mismatch
+from kvstore.client.keys import AsyncKeys
 from kvstore.client.lease_holder import AsyncLeaseHolder
 from kvstore.client.lease_renewer import Clock
 from kvstore.client.listing import KeyPager

@@ -1,0 +1,299 @@
+"""The methods that the store evaluates atomically: incr(), append(), touch(), getset() and transactions.
+
+The synchronous client shows these docstrings too, so they must not assume `await`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from msgspec import UNSET, UnsetType
+
+from kvstore.backends.arguments import (
+    normalize_comparison,
+    normalize_operation,
+)
+from kvstore.client.base import ClientBase, exists_as_version_mismatch
+from kvstore.errors import Exists, NotFound
+from kvstore.values import (
+    Append,
+    AtomicUpdate,
+    Compare,
+    Count,
+    Data,
+    Fence,
+    Fencing,
+    GetSet,
+    Incr,
+    MaybeVersioned,
+    Touch,
+    TxnStep,
+    Value,
+    Written,
+)
+
+
+class AsyncAtomicOperations(ClientBase):
+    """The atomic operations of clients and sessions. All of them use the strong consistency level."""
+
+    async def incr(
+        self,
+        key: str,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: float | None = None,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
+        fence: Fence | Fencing | None = None,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Atomically add to a counter, which is stored as a decimal integer.
+
+        `incr()` always uses the strong consistency level.
+
+        Args:
+            key: The key of the counter. A counter that does not exist yet starts at 0.
+            by: The amount to add to the counter, which may be negative.
+            min: The lowest value that the counter may reach. By default the counter has no minimum.
+            max: The highest value that the counter may reach. By default the counter has no maximum.
+            ttl: The seconds until the key expires, if this call creates the key. An existing key keeps its expiry time.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
+
+        Returns:
+            The new value of the counter.
+
+        Raises:
+            NotANumber: The current value is not a decimal integer.
+            OutOfRange: The result would be below `min` or above `max`.
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
+        total: int = await self._atomic_update(
+            Incr(key, by, min, max, ttl, if_match, fence), w, idempotency_key, timeout
+        )
+        return total
+
+    async def append(
+        self,
+        key: str,
+        value: Data,
+        *,
+        ttl: float | None = None,
+        content_type: str | None = None,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
+        fence: Fence | Fencing | None = None,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: float | None = None,
+    ) -> Written:
+        """Atomically append data to the value of a key.
+
+        `append()` always uses the strong consistency level.
+
+        Args:
+            key: The key to append to, which is created if it does not exist.
+            value: The data to append, as bytes or as a str, which is stored as UTF-8.
+            ttl: The seconds until the key expires, if this call creates the key. An existing key keeps its expiry time.
+            content_type: The media type of the value, if this call creates the key.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
+
+        Returns:
+            The new version of the key, and how many replicas have stored it.
+
+        Raises:
+            TooLarge: The combined value would exceed the size limit.
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
+        operation = Append(key, value, ttl, content_type, if_match, fence)
+        written: Written = await self._atomic_update(operation, w, idempotency_key, timeout)
+        return written
+
+    async def touch(
+        self,
+        key: str,
+        ttl: float | None,
+        *,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
+        fence: Fence | Fencing | None = None,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Set or remove the TTL of a key without changing its value.
+
+        `touch()` gives the key a new version, and always uses the strong consistency level.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            ttl: The key's new time to live in seconds, from 0.1 seconds to ten years. With `ttl=None`, the key never
+                expires.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
+
+        Returns:
+            True if the TTL was changed, and False if the key does not exist.
+
+        Raises:
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
+        try:
+            await self._atomic_update(Touch(key, ttl, if_match, fence), w, idempotency_key, timeout)
+        except NotFound:
+            return False
+        return True
+
+    async def getset(
+        self,
+        key: str,
+        value: Data,
+        *,
+        ttl: float | None = None,
+        keep_ttl: bool = False,
+        content_type: str | None = None,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
+        fence: Fence | Fencing | None = None,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: float | None = None,
+    ) -> Value | None:
+        """Atomically write a value and return the value that it replaces.
+
+        `getset()` always uses the strong consistency level.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            value: The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB.
+            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
+            keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
+                ignored.
+            content_type: The media type to store with the value. The default content type is
+                "application/octet-stream".
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
+                exist. Without `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
+
+        Returns:
+            The previous value, or None if the key did not exist.
+
+        Raises:
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            TooLarge: The value exceeds the size limit.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
+        operation = GetSet(key, value, ttl, content_type, keep_ttl, if_match, fence)
+        old: Value | None = await self._atomic_update(operation, w, idempotency_key, timeout)
+        return old
+
+    async def txn(
+        self,
+        operations: Iterable[TxnStep],
+        compare: Iterable[Compare] = (),
+        *,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: float | None = None,
+    ) -> list[Any]:
+        """Run a transaction: apply all operations atomically, or none.
+
+        `txn()` always uses the strong consistency level.
+
+        A transaction can have 1,000 comparisons and operations in total, and can change 100 keys.
+
+        Args:
+            operations: The operations of the transaction, as `Get`, `Put`, `Delete`, `Incr`, `Append`, `Touch` and
+                `GetSet` objects. Each operation of a transaction sees the effects of the operations before it.
+            compare: The conditions of the transaction, as `Compare` objects. The transaction is applied only if all of
+                its conditions hold.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                write always waits for at least a majority of the replicas, which is also the default.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
+                was created with.
+
+        Returns:
+            One result per operation, in order. Each operation has the same result as the matching client method, so a
+                `Get` gives what `get()` would return.
+
+        Raises:
+            ConditionFailed: A comparison does not hold, or an operation failed, such as a `Touch` of a key that does
+                not exist. The transaction wrote nothing, and the error's `key` attribute says which key caused the
+                failure.
+            TooLarge: The transaction exceeds a size limit.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
+        operations = [*operations]
+        options = self._call_options("strong", timeout, idempotency_key, w=w)
+        comparisons = [normalize_comparison(comparison) for comparison in compare]
+        steps = [normalize_operation(operation) for operation in operations]
+        try:
+            return await (await self._open_store()).txn(comparisons, steps, options)
+        except Exists as error:
+            index = error.fields.get("operation")
+            raise error if index is None else exists_as_version_mismatch(operations[index], error) from None
+
+    async def _atomic_update(
+        self, operation: AtomicUpdate, w: Count | None, idempotency_key: str | None, timeout: float | None
+    ) -> Any:
+        normalized = normalize_operation(operation)
+        options = self._call_options("strong", timeout, idempotency_key, w=w)
+        try:
+            return await (await self._open_store()).edit(normalized, options)
+        except Exists as error:
+            raise exists_as_version_mismatch(operation, error) from None

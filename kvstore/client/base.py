@@ -1,0 +1,71 @@
+"""What the methods of clients and sessions share: the default call options, and access to the backend."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any, TypeVar
+
+from kvstore.api.sessions import SessionVersions
+from kvstore.backends.arguments import (
+    optional,
+    to_idempotency_key,
+    to_replica_count,
+    to_seconds,
+    to_text,
+)
+from kvstore.backends.store import CallOptions, Store
+from kvstore.errors import Exists, VersionMismatch
+from kvstore.values import (
+    Consistency,
+    Count,
+    Get,
+    TxnStep,
+)
+
+Result = TypeVar("Result")
+
+
+class ClientBase(ABC):
+    """Holds the defaults of a client or session, and combines them with the arguments of each call."""
+
+    def __init__(self, consistency: Consistency | None, session: SessionVersions | None = None) -> None:
+        self._consistency: Any = optional(to_text, "consistency", consistency)
+        self._session = session
+        self._default_options = CallOptions(self._consistency, session=session)
+
+    def _call_options(
+        self,
+        consistency: Consistency | None,
+        timeout: float | None,
+        idempotency_key: str | None = None,
+        *,
+        r: Count | None = None,
+        w: Count | None = None,
+    ) -> CallOptions:
+        if consistency is None and timeout is None and idempotency_key is None and r is None and w is None:
+            return self._default_options
+        level: Any = optional(to_text, "consistency", consistency or self._consistency)
+        return CallOptions(
+            level,
+            optional(to_replica_count, "r", r),
+            optional(to_replica_count, "w", w),
+            optional(to_seconds, "timeout", timeout),
+            optional(to_idempotency_key, "idempotency_key", idempotency_key),
+            session=self._session,
+        )
+
+    @abstractmethod
+    async def _open_store(self) -> Store:
+        """Return the backend, and open it first if necessary."""
+
+
+def exists_as_version_mismatch(operation: TxnStep, result: Result) -> Result | VersionMismatch:
+    """Convert an Exists error to VersionMismatch if the operation had `if_match=None`. Return other results unchanged.
+
+    A caller who passes the result of get() as `if_match` then has to catch only one error, whether or not the key
+    existed.
+    """
+    if not isinstance(result, Exists) or isinstance(operation, Get) or operation.if_match is not None:
+        return result
+    detail = f"{result.detail} if_match=None requires that the key does not exist. Omit if_match to overwrite the key."
+    return VersionMismatch(detail, status=result.status, receipt=result.receipt, **result.fields)
