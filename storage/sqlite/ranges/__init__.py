@@ -1,6 +1,7 @@
 """Reads key ranges from a node's database in blocks, with SQLite doing the work for each row.
 
-Start with scanner.py, which walks through a range piece by piece. pieces.py has the SQL that reads one piece, and
-summary_cache.py remembers the summaries of pieces that have not changed. preparation.py fills that cache after a mass
-deletion. storage/ranges.py defines the results.
+Start with scanner.py, which walks through a range piece by piece. pieces.py has the SQL that reads one piece,
+columns.py concatenates its columns, and live_rows.py decodes and verifies its rows. summary_cache.py remembers the
+summaries of pieces that have not changed, and preparation.py fills that cache after a mass deletion. storage/ranges.py
+defines the results.
 """

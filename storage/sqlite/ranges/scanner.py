@@ -17,8 +17,8 @@ from kvstore.storage.sqlite.ranges.pieces import (
     Piece,
     fit_to_limits,
     key_at,
+    read_live_block,
     read_piece,
-    read_plain_piece,
 )
 from kvstore.storage.sqlite.ranges.summary_cache import SummaryCache
 
@@ -142,14 +142,13 @@ class RangeScanner:
 
 async def _read_dense_block(fetch: Fetch, query: RangeQuery) -> RangeBlock | None:
     """Return the block if the next `limit` rows are all live, which saves searching for its end, and otherwise None."""
-    if query.wants_ballots or query.limit > min(PIECE_ROWS, query.scan_max):
+    if query.limit > min(PIECE_ROWS, query.scan_max):
         return None
     last = await key_at(fetch, query.keys, query.limit - 1)
-    piece = await read_plain_piece(fetch, query.keys if last is None else query.keys.through(last), query)
-    if piece is None or piece.block.scanned != sum(live for _, _, live, _ in piece.block.summaries.values()):
-        return None
-    piece.block.last = last
-    return piece.block
+    block = await read_live_block(fetch, query.keys if last is None else query.keys.through(last), query)
+    if block is not None:
+        block.last = last
+    return block
 
 
 def _behind(keys: KeyRange, part: KeyRange) -> KeyRange:

@@ -11,7 +11,7 @@ from kvstore.storage.engine import ScanEntry, StorageBatch, StorageError
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeBlock, RangeQuery, block_of, overlay, with_ballots
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
-from kvstore.storage.sqlite.ranges import pieces, scanner, summary_cache
+from kvstore.storage.sqlite.ranges import columns, pieces, scanner, summary_cache
 
 ALL_KEYS = KeyRange(b"", END_OF_KEYS)
 KEYS = [b"\0lock/%d" % n for n in range(5)] + [f"k/{n:03}{'é' * (n % 3)}".encode() for n in range(150)]
@@ -78,8 +78,8 @@ async def test_blocks_match_the_rules_while_rows_change(database, monkeypatch, d
     monkeypatch.setattr(scanner, "UNDECIDED_MAX", len(KEYS))
     monkeypatch.setattr(summary_cache, "ROWS_MIN", 4)
     if not keeps_nul_bytes:
-        monkeypatch.setattr(pieces, "concatenates_nul_bytes", lambda: False)
-        for name in ("_piece_sql", "_plain_piece_sql"):
+        monkeypatch.setattr(columns, "concatenates_nul_bytes", lambda: False)
+        for name in ("_piece_sql", "_plain_piece_sql", "_live_block_sql"):
             monkeypatch.setattr(pieces, name, getattr(pieces, name).__wrapped__)
     rng = random.Random(dead_share)
     records = {key: random_record(rng, dead_share) for key in KEYS}
