@@ -3,7 +3,7 @@
 Partitions and hash tree leaves are both equal-sized ranges of this hash. Each partition or leaf is therefore one
 contiguous range of hashes.
 
-The module also has end_of_prefix(), which turns a key prefix into a key range.
+The module also has the rules for key prefixes that the listings of all backends share.
 """
 
 from __future__ import annotations
@@ -68,3 +68,12 @@ def end_of_prefix(prefix: bytes) -> bytes | None:
     """
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
+
+def common_prefix(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
+    """Return the key up to and including the first delimiter after `prefix`, which a listing shows instead of the key.
+
+    Return None if the delimiter is empty or does not occur there, or if the key does not start with `prefix`.
+    """
+    position = key.find(delimiter, len(prefix)) if delimiter else -1
+    return None if position < 0 or not key.startswith(prefix) else key[: position + len(delimiter)]

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from kvstore.backends.local_ops import validate_page_bounds
 from kvstore.backends.store import PLAIN_LISTING, ListOptions
-from kvstore.storage.keyspace import end_of_prefix
-
-END_OF_KEYS = b"\xff"
-"""A bound above every key. Keys are UTF-8, which never contains this byte."""
+from kvstore.storage.keyspace import common_prefix, end_of_prefix
+from kvstore.storage.ranges import END_OF_KEYS
 
 
 def end_of_subtree(prefix: bytes) -> bytes:
@@ -45,10 +43,7 @@ class ListCursor:
 
     def common_prefix(self, key: bytes) -> bytes | None:
         """Return the common prefix that stands for a key in a listing with a delimiter, or None if there is none."""
-        if not self.delimiter or not key.startswith(self._prefix):
-            return None
-        index = key.find(self.delimiter, len(self._prefix))
-        return None if index < 0 else key[: index + len(self.delimiter)]
+        return common_prefix(key, self._prefix, self.delimiter)
 
     def pass_item(self, item: bytes) -> None:
         """Move past a listed key, or past a listed common prefix and all keys below it."""

@@ -12,7 +12,7 @@ from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.requests import ListRequest
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.storage.keyspace import end_of_prefix
+from kvstore.storage.keyspace import common_prefix, end_of_prefix
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeQuery, size_of
 
@@ -108,9 +108,7 @@ class PageBuilder:
 
     def _subtree_of(self, key: bytes) -> bytes | None:
         """Return the key up to and including the first delimiter after the prefix, or None if there is none."""
-        request = self._request
-        position = key.find(request.delimiter, len(request.prefix)) if request.delimiter else -1
-        return None if position < 0 or not key.startswith(request.prefix) else key[: position + len(request.delimiter)]
+        return common_prefix(key, self._request.prefix, self._request.delimiter)
 
     def _continue_after(self, key: bytes, *, is_subtree: bool) -> None:
         keys = self._keys.after(key)
