@@ -78,11 +78,11 @@ async def _paced_page(context: RequestContext, limit: int) -> ListOk:
         return await readable_page(context, params.after.encode(), limit)
 
 
-async def readable_page(context: RequestContext, after: bytes, limit: int) -> ListOk:
+async def readable_page(context: RequestContext, after: bytes, limit: int, verb: str = "read") -> ListOk:
     """Return a page of the keys in the request's range that the caller may read. With `limit` 0, only count them.
 
     Only permitted ranges are read, so neither a common prefix nor the cursor reveals a key that the caller may not see.
-    Raises Problem if the page cannot be read.
+    Raises Problem if the page cannot be read. `verb` completes the sentence "Nothing was ..." in its message.
     """
     sessions.reject(context)
     service = context.service
@@ -107,7 +107,7 @@ async def readable_page(context: RequestContext, after: bytes, limit: int) -> Li
         if isinstance(outcome, TimedOut) and rows:
             return replace(page, next_after=rows[-1].key)
         if not isinstance(outcome, ListOk):
-            raise key_problem(service.view, request, outcome)
+            raise key_problem(service.view, request, outcome, verb)
         page = replace(outcome, entries=rows + outcome.entries, count=page.count + outcome.count)
         if page.next_after is not None:
             break

@@ -115,7 +115,7 @@ class _PrefixScan:
     async def _read(self, after: bytes, bytes_max: int | None) -> _Page:
         context = self._context
         page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else LIST_LIMIT_MAX
-        page = await readable_page(context, after, context.params.limit or page_keys)
+        page = await readable_page(context, after, context.params.limit or page_keys, "deleted")
         sizes = {row.key: row.size for row in page.entries}
         if bytes_max is not None and sum(sizes.values()) > bytes_max:
             keys = next(in_chunks(sizes, sizes, bytes_max))

@@ -35,7 +35,7 @@ def failure_problem(
 
     Args:
         outcome: The result of the operation. If it is an exception, that exception is raised.
-        verb: "read", "written" or "changed". It completes the sentence "Nothing was ...".
+        verb: "read", "written", "deleted" or "changed". It completes the sentence "Nothing was ...".
         condition: The condition of the write, used to explain a conflict.
         unknown_advice: What the client should do if the outcome is unknown.
     """
@@ -63,6 +63,8 @@ def failure_problem(
                 )
             detail = f"Quorum unavailable: {detail}"
             return Problem("quorum-unavailable", detail, outcome=no_change, needed=needed, got=got)
+        case requests.TimedOut(needed=needed, got=got) if verb == "deleted":  # The listing of the keys timed out.
+            return failure_problem(requests.ReplicasUnavailable(needed, got, ()), verb)
         case requests.TimedOut(needed=needed, got=got):
             detail = f"Timeout: {got} of {_required_replicas(needed)} replied in time. It is safe to retry the read."
             return Problem("timeout", detail, outcome="none", needed=needed, got=got)
@@ -76,12 +78,15 @@ def failure_problem(
             return Problem("outcome-unknown", detail, outcome="unknown", needed=needed, got=got, **fields)
 
 
-def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Exception) -> Problem:
-    """Return the HTTP error for a failed read, write or listing of keys, including its KV-Receipt header."""
+def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Exception, verb: str = "read") -> Problem:
+    """Return the HTTP error for a failed read, write or listing of keys, including its KV-Receipt header.
+
+    A request that lists keys in order to change them passes its own `verb`, such as "deleted".
+    """
     if isinstance(request, requests.WriteRequest):
         problem = failure_problem(outcome, "written", request.condition)
     else:
-        problem = failure_problem(outcome, "read")
+        problem = failure_problem(outcome, verb)
     acks = outcome.acks if isinstance(outcome, requests.Conflict) else getattr(outcome, "got", 0)
     problem.receipt_header = format_receipt(view, request.level, request.needed, acks, getattr(outcome, "replicas", ()))
     return problem

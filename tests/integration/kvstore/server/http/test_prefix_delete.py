@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cluster.model.requests import Unknown
+from kvstore.cluster.model.requests import TimedOut, Unknown
 from kvstore.server.http.handlers import batch_run, prefixes
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
@@ -50,3 +50,11 @@ async def test_failed_delete_ends_the_request_after_its_page(node: HttpNode, mon
     problem = (await node.request("DELETE", "/v1/kv?prefix=p/")).json
     assert (problem["code"], problem["deleted"]) == ("outcome-unknown", 9)
     assert await remaining_keys(node) == [KEYS[0], *KEYS[10:], "q"]
+
+
+async def test_failed_listing_reports_that_nothing_was_deleted(node: HttpNode, node_without_quorum: HttpNode) -> None:
+    node.backend.next_outcome = TimedOut(1, 0, ())
+    for failing in (node_without_quorum, node):
+        problem = (await failing.request("DELETE", "/v1/kv?prefix=p/")).json
+        assert (problem["code"], problem["outcome"]) == ("quorum-unavailable", "not-applied")
+        assert "Nothing was deleted." in problem["detail"]
