@@ -55,6 +55,11 @@ from kvstore.storage.keyspace import partition_of
 
 LEASE_USED_SHARE_MAX = 0.25
 """If more than this fraction of a new lock's lease may have passed, it is renewed before the client gets the lock."""
+FIRST_REPLY_SHARE = 0.5
+"""A wait outlasts the lock manager's first reply, unless that reply takes more than this fraction of the timeout.
+
+Otherwise a wait that is shorter than one write would fail even on a free lock.
+"""
 RELEASE_TIMEOUT_S = 5.0
 """The timeout for releasing a lock whose client never learned that it got it. If that fails, the lease just expires."""
 DELIVERED_MAX = 20_000
@@ -113,14 +118,16 @@ class LockProxy:
 
         Return None if the wait timed out or the client disconnected.
         """
-        deadline_s = self._clock.monotonic_s() + wait_s
+        started_s = self._clock.monotonic_s()
+        deadline_s = started_s + wait_s
+        reply_by_s = started_s + FIRST_REPLY_SHARE * timeout_s
         self._last_number += 1
         ticket = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * TICKETS_PER_MS if waited_s else 0
         entry = WaiterEntry(key, self._own_id, self._last_number, ticket, request)
         while True:
             waiter = LockWaiter(entry, client, wait_s > 0, self._clock.monotonic_s())
             left_s = deadline_s - waiter.confirmed_s if waiter.waits else timeout_s
-            outcome = await self._wait_for_outcome(waiter, left_s, timeout_s)
+            outcome = await self._wait_for_outcome(waiter, left_s, timeout_s, reply_by_s)
             if isinstance(outcome, Unknown):
                 self._release_undelivered(key, request.token)
             if not isinstance(outcome, LockGranted):
@@ -131,8 +138,13 @@ class LockProxy:
                 return result
             entry = waiter.entry  # The lease expired before delivery, so wait again with the same ticket.
 
-    async def _wait_for_outcome(self, waiter: LockWaiter, left_s: float, timeout_s: float) -> LockStepOutcome | None:
-        """Send a waiter's request to the lock manager, and wait up to `left_s` seconds for the outcome."""
+    async def _wait_for_outcome(
+        self, waiter: LockWaiter, left_s: float, timeout_s: float, reply_by_s: float
+    ) -> LockStepOutcome | None:
+        """Send a waiter's request to the lock manager, and wait up to `left_s` seconds for the outcome.
+
+        If the manager has not replied by then, a waiting client keeps waiting for that reply until `reply_by_s`.
+        """
         number = waiter.entry.number
         if waiter.waits:
             if self._closed_reason:
@@ -144,7 +156,11 @@ class LockProxy:
         ends_s = self._clock.monotonic_s() + left_s
 
         def check_progress() -> float:
-            left_s = ends_s - self._clock.monotonic_s()
+            now_s = self._clock.monotonic_s()
+            left_s = ends_s - now_s
+            if left_s <= 0 and waiter.waits and not waiter.is_queued:
+                waiter.is_wait_over = True
+                left_s = reply_by_s - now_s
             if left_s <= 0:
                 waiter.finish(None if waiter.waits else Unknown(self._topology().majority, 0, (), None))
             elif not waiter.waits and not self._can_reply(waiter.manager_id):
@@ -247,6 +263,9 @@ class LockProxy:
     def _on_acquire_outcome(self, waiter: LockWaiter, outcome: LockStepOutcome) -> None:
         if isinstance(outcome, LockQueued):
             waiter.set_ticket(outcome.ticket)
+            waiter.is_queued = True
+            if waiter.is_wait_over:
+                waiter.finish(None)
         elif not isinstance(outcome, LockGranted):
             waiter.finish(outcome)
         elif not self._deliver(waiter, outcome):

@@ -14,7 +14,7 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.locks.manager import LockManager
-from kvstore.cluster.locks.proxy import LockProxy, ProxyRequest
+from kvstore.cluster.locks.proxy import FIRST_REPLY_SHARE, LockProxy, ProxyRequest
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level
@@ -119,10 +119,14 @@ class ClusterLocks:
         requests, and the client is queued as if it had arrived that long ago. A client that disconnects is skipped, and
         the result then has no meaning.
         """
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + wait_s + timeout_s
         outcome = await self.proxy.acquire(lock_key(name), request, wait_s, timeout_s, client, waited_s)
         if outcome is not None:
             return outcome
-        status = await self.show(name, timeout_s) if client.is_connected else None
+        # A short wait may have used a part of the timeout for the lock manager's first reply.
+        read_timeout_s = max(deadline_s - now_s(), (1 - FIRST_REPLY_SHARE) * timeout_s)
+        status = await self.show(name, min(read_timeout_s, timeout_s)) if client.is_connected else None
         if isinstance(status, TimedOut):
             return ReplicasUnavailable(status.needed, status.got, status.replicas)
         if isinstance(status, ReplicasUnavailable | NodeOverloaded):

@@ -50,6 +50,10 @@ class LockWaiter:
         """The monotonic time at which this waiting client was last announced to the lock manager."""
         self.attempts = 0
         """The number of acquire attempts so far, used to recognise replies to earlier attempts."""
+        self.is_queued = False
+        """True once a lock manager has replied to the acquire request that the client must wait."""
+        self.is_wait_over = False
+        """True once the client's waiting time has run out."""
 
     def finish(self, outcome: LockStepOutcome | None) -> None:
         """Set the outcome of the acquire request, unless it already has one."""

@@ -298,3 +298,14 @@ async def test_connection_of_a_waiter_uses_tcp_keepalive(node: HttpNode) -> None
     for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"):
         assert peer.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == TCP_KEEPALIVE_OPTIONS[name]
     writer.close()
+
+
+async def test_free_lock_is_granted_even_if_that_takes_longer_than_the_wait(node: HttpNode) -> None:
+    node.pause_commits()
+    acquiring = asyncio.create_task(node.request("POST", "/v1/locks/l?timeout=30s", json={"owner": "a", "wait": "1ms"}))
+    waiters = node.cluster.locks.proxy._waiters
+    await wait_until(lambda: any(waiter.is_wait_over for waiter in waiters.values()))
+    node.resume()
+    assert (await acquiring).status == 201
+    rejected = (await acquire(node, "b", wait="1ms")).json
+    assert (rejected["code"], rejected["holder"]) == ("lock-held", "a")
