@@ -16,16 +16,17 @@ from typing import Any, cast
 from msgspec import Raw
 
 from kvstore.api.durations import duration_text
-from kvstore.api.error_mapping import lock_held_error, lock_lost_error, rfc3339
+from kvstore.api.error_mapping import rfc3339
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, LockLost
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.connections.connection import ServerConnection, track_client
 from kvstore.server.http.connections.waiting_client import WaitingClient
+from kvstore.server.http.handlers.lease_errors import ELECTION_MESSAGES, LOCK_MESSAGES, LeaseMessages
 from kvstore.server.http.parsing import lock_bodies
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem
@@ -35,10 +36,6 @@ from kvstore.server.metrics import Metrics
 
 RENEW_UNKNOWN = (
     "The lease may have been renewed. It is safe to renew again; until that succeeds, assume the old expiry time."
-)
-RELEASE_UNKNOWN = (
-    "The lock may have been released, or may still be. It is safe to release it again; a lock-lost error then means "
-    "that it is already released."
 )
 PROPOSE_UNKNOWN = (
     "This proposal may have won the vote, or may still win. It is safe to propose again, with any value: a decision "
@@ -75,7 +72,7 @@ def with_metrics(metrics: Metrics, operation: str, serve: Handler) -> Handler:
 
 @dataclass(frozen=True, slots=True)
 class LeaseHandlers:
-    """The HTTP handlers for both locks and leader elections, which differ only in their JSON field names.
+    """The HTTP handlers for both locks and leader elections, which differ only in their JSON field names and messages.
 
     The secret token of a lease is sent only once, in the response that grants the lease. The cluster stores only a
     digest of that token.
@@ -89,6 +86,7 @@ class LeaseHandlers:
     """The JSON name of the fencing token: `fence` for a lock, `term` for an election."""
     describe: Callable[[outcomes.LockStatus], JsonObject]
     """Converts the status of a held lock to JSON."""
+    messages: LeaseMessages
 
     async def acquire(self, context: RequestContext) -> Response:
         """Handle POST of a lock or election: acquire the lease, waiting for at most the request's `wait` time."""
@@ -110,9 +108,10 @@ class LeaseHandlers:
                 raise
         # Nothing is awaited between the connection check above and sending the response.
         if isinstance(outcome, outcomes.LockBusy):
-            raise _lock_held_problem(outcome, lock_request.permits)
+            raise self.messages.held_problem(outcome, lock_request.permits)
         if not isinstance(outcome, outcomes.LockGranted):
-            raise failure_problem(outcome, "changed", unknown_advice=_unknown_grant_advice(lock_request.ttl_ms))
+            advice = self.messages.grant_unknown.format(ttl=duration_text(lock_request.ttl_ms / 1000))
+            raise failure_problem(outcome, "changed", unknown_advice=advice)
         return json_response(self._grant_fields(context.name, outcome, token=token), 201)
 
     async def renew(self, context: RequestContext) -> Response:
@@ -120,7 +119,7 @@ class LeaseHandlers:
         token = await context.read_json(lock_bodies.LOCK_BODY_BYTES_MAX, lock_bodies.parse_token)
         outcome = await context.service.locks.renew(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
-            raise lock_lost_error()
+            raise LockLost(self.messages.lost)
         if not isinstance(outcome, outcomes.LockGranted):
             raise failure_problem(outcome, "changed", unknown_advice=RENEW_UNKNOWN)
         return json_response(self._grant_fields(context.name, outcome))
@@ -131,9 +130,9 @@ class LeaseHandlers:
         await context.read_body(0)
         outcome = await context.service.locks.release(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
-            raise lock_lost_error()
+            raise LockLost(self.messages.lost)
         if not isinstance(outcome, outcomes.LockReleased):
-            raise failure_problem(outcome, "changed", unknown_advice=RELEASE_UNKNOWN)
+            raise failure_problem(outcome, "changed", unknown_advice=self.messages.release_unknown)
         return json_response({"name": context.name, self.fence_field: outcome.fence})
 
     async def show(self, context: RequestContext) -> Response:
@@ -142,9 +141,7 @@ class LeaseHandlers:
         if not isinstance(outcome, outcomes.LockStatus):
             raise failure_problem(outcome, "read")
         if not outcome.holders:
-            raise Problem(
-                "not-held", "Not held: the lock or election has no holder.", outcome="none", fence=outcome.fence
-            )
+            raise Problem("not-held", self.messages.not_held, outcome="none", fence=outcome.fence)
         return json_response(self.describe(outcome))
 
     async def list_held(self, context: RequestContext) -> Response:
@@ -187,28 +184,6 @@ class LeaseHandlers:
                 context.service.metrics.lock_waits.observe(now_s() - started_s)
 
 
-def _lock_held_problem(outcome: outcomes.LockBusy, permits: int) -> Problem:
-    """Build the 409 response for a lock that another client holds."""
-    held = lock_held_error(outcome.owner, outcome.permits, permits, outcome.retry_after_s)
-    retry_after_s = held.fields["retry_after"]
-    return Problem(
-        "lock-held",
-        f"{held.detail} Retry in {retry_after_s} s, or set `wait` to queue for the lock.",
-        headers=f"Retry-After: {retry_after_s}\r\n",
-        holder=outcome.owner,
-        permits=outcome.permits,
-        retry_after_s=retry_after_s,
-    )
-
-
-def _unknown_grant_advice(ttl_ms: int) -> str:
-    """Return the advice for a client whose request to acquire a lock has an unknown outcome."""
-    return (
-        "The lock may have been granted, or may still be. No client received the token, so such a grant is released "
-        f"when its lease of {duration_text(ttl_ms / 1000)} expires. It is safe to retry."
-    )
-
-
 def _lease_fields(holder: outcomes.HolderStatus) -> JsonObject:
     """Return the JSON fields `lease` and `expires_in` for one holder of a lock.
 
@@ -248,7 +223,7 @@ def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObje
     return fields | {"waiting": waiting}
 
 
-LOCKS = LeaseHandlers(lock_bodies.parse_acquire, "owner", "fence", _describe_lock)
+LOCKS = LeaseHandlers(lock_bodies.parse_acquire, "owner", "fence", _describe_lock, LOCK_MESSAGES)
 
 
 # -- leader elections --------------------------------------------------------------------------------------------------
@@ -263,7 +238,7 @@ def _describe_leader(lock: outcomes.LockStatus) -> JsonObject:
     return {"name": lock.name, "leader": leader.owner, "term": leader.fence, **fields}
 
 
-ELECTIONS = LeaseHandlers(lock_bodies.parse_campaign, "leader", "term", _describe_leader)
+ELECTIONS = LeaseHandlers(lock_bodies.parse_campaign, "leader", "term", _describe_leader, ELECTION_MESSAGES)
 
 
 # -- votes, in which exactly one proposal wins permanently -------------------------------------------------------------

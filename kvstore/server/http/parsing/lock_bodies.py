@@ -136,7 +136,7 @@ def token_from_header(headers: Headers) -> str:
     """Return the lock token in the KV-Lock-Token header of a request to release a lock. Raises BadRequest."""
     tokens = headers.getall(KV_LOCK_TOKEN, [])
     if len(tokens) != 1:
-        missing = "the header is missing; send the token that you received with the lock"
+        missing = "the header is missing; send the token that you received with the lease"
         raise validation.invalid_parameter(KV_LOCK_TOKEN, "the header occurs more than once" if tokens else missing)
     return validation.token(tokens[0], KV_LOCK_TOKEN)
 

@@ -127,6 +127,21 @@ async def test_leader_stays_elected_until_it_resigns(node: HttpNode) -> None:
         assert (gone.status, gone.json["code"]) == (410, "lock-lost")
 
 
+async def test_election_errors_do_not_speak_of_a_lock(node: HttpNode) -> None:
+    errors = [await node.request("GET", "/v1/elections/e")]
+    token = (await campaign(node, "a")).json["token"]
+    errors.append(await campaign(node, "b"))
+    node.locks.every_outcome = Unknown(1, 0, (), None)
+    errors.append(await campaign(node, "b"))
+    errors.append(await node.request("DELETE", "/v1/elections/e", headers={"KV-Lock-Token": token}))
+    node.locks.every_outcome = None
+    await node.request("DELETE", "/v1/elections/e", headers={"KV-Lock-Token": token})
+    errors.append(await node.request("PUT", "/v1/elections/e", json={"token": token}))
+    codes = ["not-held", "lock-held", "outcome-unknown", "outcome-unknown", "lock-lost"]
+    assert [error.json["code"] for error in errors] == codes
+    assert [error.json["detail"] for error in errors if "lock" in error.json["detail"].lower()] == []
+
+
 async def test_election_is_the_lock_with_the_same_name(node: HttpNode) -> None:
     elected = (await campaign(node, "a")).json
     shown = (await node.request("GET", "/v1/locks/e")).json
