@@ -19,6 +19,8 @@ PAUSE_SHARE = 2.0
 """The pause after a step, as a multiple of the time that the step took."""
 PAUSE_S_MAX = 0.1
 """The longest pause. A step that took longer was mostly waiting, for example for a slow replica."""
+TURN_S_MAX = 0.5
+"""A step that runs for longer than this gives up its turn, so that one stalled request does not hold up all others."""
 WAIT_SHARE = 0.2
 """A step waits for its turn for at most this fraction of its request's timeout, and then starts anyway."""
 BULK_KEYS_MIN = 32
@@ -64,8 +66,16 @@ class BulkPacer:
             async with asyncio.timeout(WAIT_SHARE * timeout_s):
                 has_turn = await self._turn.acquire()
         began_s = loop.time()
+
+        def end_turn(pause_s: float) -> None:
+            nonlocal has_turn
+            if has_turn:
+                has_turn = False
+                loop.call_later(pause_s, self._turn.release)
+
+        turn_limit = loop.call_later(TURN_S_MAX, end_turn, 0.0)
         try:
             yield max(timeout_s - (began_s - arrived_s), timeout_s / 2)
         finally:
-            if has_turn:
-                loop.call_later(min(PAUSE_SHARE * (loop.time() - began_s), PAUSE_S_MAX), self._turn.release)
+            turn_limit.cancel()
+            end_turn(min(PAUSE_SHARE * (loop.time() - began_s), PAUSE_S_MAX))

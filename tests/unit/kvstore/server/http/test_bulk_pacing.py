@@ -11,6 +11,7 @@ from kvstore.server.http.admission.bulk_pacing import BulkPacer
 @pytest.fixture(autouse=True)
 def long_window(monkeypatch):
     monkeypatch.setattr(bulk_pacing, "WINDOW_S", 30.0)
+    monkeypatch.setattr(bulk_pacing, "TURN_S_MAX", 60.0)
     monkeypatch.setattr(bulk_pacing, "BUSY_REQUESTS_PER_S", 1)
 
 
