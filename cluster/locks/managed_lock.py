@@ -114,15 +114,18 @@ class ManagedLock:
         self._ensure_running()
 
     async def acquire(self, waiting: WaiterEntry, waits: bool, timeout_s: float) -> LockStepOutcome:
-        """Grant the lock if it is free and nobody waits for it.
+        """Grant the lock if it is free and no other client is ahead in its queue.
 
         Otherwise queue the request if `waits` is true, or else return LockBusy. Call this method only through submit(),
         which runs the operations of a lock one at a time. Raises RegisterError if the lock's state cannot be written.
         """
-        if not self.queue:
+        # A new manager collects the waiters of all nodes first, so a request can find itself in the queue.
+        first = next(iter(self.queue), waiting)
+        if (first.node_id, first.number) == (waiting.node_id, waiting.number):
             grant = await self._lock.acquire(waiting.request, timeout_s)
             self._on_state_observed()
             if grant is not None:
+                self.queue.remove(waiting.node_id, waiting.number)
                 return granted_outcome(grant, waiting.request)
         return LockQueued(self.add(waiting)) if waits else self._busy(waiting.request)
 
