@@ -63,10 +63,11 @@ def failure_problem(
                 )
             detail = f"Quorum unavailable: {detail}"
             return Problem("quorum-unavailable", detail, outcome=no_change, needed=needed, got=got)
-        case requests.TimedOut(needed=needed, got=got) if verb == "deleted":  # The listing of the keys timed out.
-            return failure_problem(requests.ReplicasUnavailable(needed, got, ()), verb)
         case requests.TimedOut(needed=needed, got=got):
-            detail = f"Timeout: {got} of {_required_replicas(needed)} replied in time. It is safe to retry the read."
+            advice = (
+                "Nothing was deleted. It is safe to retry." if verb == "deleted" else "It is safe to retry the read."
+            )
+            detail = f"Timeout: {got} of {_required_replicas(needed)} replied in time. {advice}"
             return Problem("timeout", detail, outcome="none", needed=needed, got=got)
         case requests.Unknown(is_id_reused=True):
             return idempotency_key_reused()
