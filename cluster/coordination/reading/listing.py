@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
@@ -40,7 +41,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.storage.engine import ScanEntry
-from kvstore.storage.ranges import UNLIMITED, KeyRange, key_of, row_of
+from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeQuery, key_of, row_of
 
 TIMEOUT_FRACTION = 0.5
 """A page reads no further block after this fraction of its timeout. It is returned as it is, with a cursor."""
@@ -58,6 +59,24 @@ values even if the listing returns only keys.
 
 ReadFunction = Callable[[ReadRequest], Awaitable[ReadOutcome]]
 Failure = TimedOut | ReplicasUnavailable | NodeOverloaded
+
+
+@dataclass(slots=True)
+class _PageRead:
+    """The state of one attempt to read a page."""
+
+    topology: Topology
+    request: ListRequest
+    deadline_s: float
+    page: PageBuilder
+    possibly_expired: int = 0
+    """The number of undecided keys on which the replicas agreed, since `dead_until_ms` was last set."""
+    dead_until_ms: int = 0
+    """Values that expire at or before this time are skipped without a read of their own."""
+
+    @property
+    def is_strong(self) -> bool:
+        return self.request.level is Level.STRONG
 
 
 class KeyLister:
@@ -89,44 +108,52 @@ class KeyLister:
                 return outcome
 
     async def _page(self, topology: Topology, request: ListRequest, deadline_s: float) -> ListOutcome:
+        """Add blocks to a page until it is full, the range ends, or the time for the page is up."""
         now_s = self._context.clock.monotonic_s
         stop_s = deadline_s - (1 - TIMEOUT_FRACTION) * request.timeout_s
-        is_strong = request.level is Level.STRONG
         page = PageBuilder(request)
+        read = _PageRead(topology, request, deadline_s, page)
         replied: tuple[int, ...] = ()
-        undecided = 0
-        dead_until_ms = 0
-        may_skip_more = True
         while True:
-            live_after_ms = self._live_after_ms(is_strong)
-            query = replace(
-                page.next_query(), dead_until_ms=dead_until_ms, live_after_ms=max(live_after_ms, dead_until_ms)
-            )
-            block = await self._ranges.read(topology, query, request.needed, deadline_s, is_strong=is_strong)
-            if isinstance(block, MergedBlock):
-                undecided += len(block.undecided) - block.differing
-                if undecided > EXPIRED_READS_MAX and live_after_ms != UNLIMITED and may_skip_more:
-                    dead_until_ms = await self._skip_expired_until_ms(topology, is_strong)
-                    undecided = 0
-                    may_skip_more = False
-                    continue
-                if len(block.undecided) > READS_PER_BLOCK_MAX and not query.wants_rows:
-                    page.wants_rows = True  # Only a block with rows can be cut short.
-                    continue
-            failure = (
-                await self._decide(block, query.keys, request, deadline_s) if type(block) is MergedBlock else block
-            )
-            if isinstance(failure, TimedOut) and page.can_continue:
+            block = await self._next_block(read)
+            if isinstance(block, TimedOut) and page.can_continue:
                 break
-            if isinstance(failure, Failure):
-                return failure
-            assert isinstance(block, MergedBlock)
+            if not isinstance(block, MergedBlock):
+                return block
             page.add(block)
-            may_skip_more = True
             replied = block.replied
             if page.is_finished or (now_s() >= stop_s and page.can_continue):
                 break
         return ListOk(page.rows, page.cursor, len(replied), topology.names(replied), page.count)
+
+    async def _next_block(self, read: _PageRead) -> MergedBlock | Failure:
+        """Return the next block of a page, with all its keys decided.
+
+        If the block has too many undecided keys to read each of them, it is first requested again with another query.
+        """
+        may_skip_expired = True
+        while True:
+            query = self._next_query(read)
+            block = await self._ranges.read(
+                read.topology, query, read.request.needed, read.deadline_s, is_strong=read.is_strong
+            )
+            if not isinstance(block, MergedBlock):
+                return block
+            read.possibly_expired += len(block.undecided) - block.differing
+            is_clock_usable = query.live_after_ms != UNLIMITED
+            if read.possibly_expired > EXPIRED_READS_MAX and is_clock_usable and may_skip_expired:
+                read.dead_until_ms = await self._skip_expired_until_ms(read.topology, read.is_strong)
+                read.possibly_expired = 0
+                may_skip_expired = False
+            elif len(block.undecided) > READS_PER_BLOCK_MAX and not query.wants_rows:
+                read.page.wants_rows = True  # Only a block with rows can be cut short.
+            else:
+                failure = await self._decide(block, query.keys, read.request, read.deadline_s)
+                return block if failure is None else failure
+
+    def _next_query(self, read: _PageRead) -> RangeQuery:
+        live_after_ms = max(self._live_after_ms(read.is_strong), read.dead_until_ms)
+        return replace(read.page.next_query(), dead_until_ms=read.dead_until_ms, live_after_ms=live_after_ms)
 
     def _live_after_ms(self, is_strong: bool) -> int:
         """Return the expiry time above which a value is live. With a wrong clock, a strong read cannot tell."""

@@ -9,6 +9,7 @@ thousand keys are ever compared one by one.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from os.path import commonprefix
 
 from msgspec.structs import replace
@@ -44,6 +45,8 @@ ALIGNMENTS_MAX = 3
 """How often replicas are asked again so that their blocks end at the same key."""
 WATERMARKS_KEPT_S = 30.0
 """Digests are requested with the same GC watermarks for up to this long, because new ones outdate cached digests."""
+WATERMARK_ATTEMPTS_MAX = 3
+"""After this many attempts with different digests, new GC watermarks no longer count as the likely cause."""
 REVERSE_UNSUPPORTED = (
     "Reverse listing unavailable: too few of the reachable nodes run a release that supports it. Finish the upgrade"
 )
@@ -164,44 +167,54 @@ class RangeReader:
         self, topology: Topology, query: RangeQuery, quorums: Quorums, deadline_s: float
     ) -> MergedBlock | None:
         """Return the block if the digests of the quorums agree, or None if the keys must be compared one by one."""
-
-        async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
-            requests = {node: self._context.for_epoch(topology.epoch, ReadRange(one)) for node, one in queries.items()}
-            timeout_s = (deadline_s - self._now_s()) / 2
-            replies = await broadcast(
-                self._context.transport, requests, timeout_s, is_enough=bool, stragglers_s=DIGEST_STRAGGLERS_S
-            )
-            self._avoid(node_id for node_id, reply in replies.items() if isinstance(reply, NoReply))
-            self._learn_watermarks(topology, replies)
-            blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
-            return blocks if len(blocks) == len(queries) else None
-
+        ask = partial(self._ask_for_blocks, topology, deadline_s)
         if self._now_s() >= self._digest_watermarks_until_s:
             self._renew_digest_watermarks()
-        mismatches = 0
-        while True:
-            query = replace(query, watermarks=self._digest_watermarks)
+        attempts = 0
+        next_query: RangeQuery | None = query
+        while next_query is not None:
+            query = replace(next_query, watermarks=self._digest_watermarks)
             if (aligned := await read_aligned(ask, quorums, query)) is None:
                 return None
             blocks, last = aligned
-            merged = merge_by_digest(blocks, quorums, query.keys, last)
-            scanned = min(query.scan_max, max(block.scanned for block in blocks.values()))
-            if merged is not None or scanned <= (
-                2 * query.limit if query.limit and query.scan_max == UNLIMITED else COMPARED_ROWS
-            ):
+            if (merged := merge_by_digest(blocks, quorums, query.keys, last)) is not None:
                 return merged
-            # The block has many dead keys, so comparing by key would be slow. Rule out the likely causes one by one.
-            mismatches += 1
-            if mismatches == 1:
-                continue  # A write was on its way to one of the replicas.
-            if query.watermarks != self._watermarks and mismatches <= 3:
-                self._renew_digest_watermarks()  # Only one of the replicas has purged its tombstones yet.
-            elif scanned <= 2 * COMPARED_ROWS:
-                return None
-            elif query.scan_max == UNLIMITED:  # The difference is among the recent writes at the end of the block.
-                query = replace(query, scan_max=scanned - 2 * COMPARED_ROWS)
-            else:
-                query = replace(query, scan_max=scanned // 4)
+            attempts += 1
+            scanned = min(query.scan_max, max(block.scanned for block in blocks.values()))
+            next_query = self._prepare_retry(query, scanned, attempts)
+        return None
+
+    async def _ask_for_blocks(
+        self, topology: Topology, deadline_s: float, queries: Mapping[int, RangeQuery]
+    ) -> Blocks | None:
+        """Send each node its query, and return the blocks, or None unless every node has replied in time."""
+        requests = {node: self._context.for_epoch(topology.epoch, ReadRange(one)) for node, one in queries.items()}
+        timeout_s = (deadline_s - self._now_s()) / 2
+        replies = await broadcast(
+            self._context.transport, requests, timeout_s, is_enough=bool, stragglers_s=DIGEST_STRAGGLERS_S
+        )
+        self._avoid(node_id for node_id, reply in replies.items() if isinstance(reply, NoReply))
+        self._learn_watermarks(topology, replies)
+        blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
+        return blocks if len(blocks) == len(queries) else None
+
+    def _prepare_retry(self, query: RangeQuery, scanned: int, attempts: int) -> RangeQuery | None:
+        """Return the query to send after the digests of `scanned` rows differed, or None to compare key by key.
+
+        Comparing a long block key by key is slow, so each retry rules out one likely cause of the difference.
+        """
+        is_first_length = query.scan_max == UNLIMITED
+        if scanned <= (2 * query.limit if query.limit and is_first_length else COMPARED_ROWS):
+            return None
+        if attempts == 1:
+            return query  # A write may have been on its way to one of the replicas.
+        if query.watermarks != self._watermarks and attempts <= WATERMARK_ATTEMPTS_MAX:
+            self._renew_digest_watermarks()  # One of the replicas may have purged its tombstones before the others.
+            return query
+        if scanned <= 2 * COMPARED_ROWS:
+            return None
+        # The difference is most likely among recent writes at the end of the block. If not, shorten the block faster.
+        return replace(query, scan_max=scanned - 2 * COMPARED_ROWS if is_first_length else scanned // 4)
 
     def _renew_digest_watermarks(self) -> None:
         self._digest_watermarks = self._watermarks
