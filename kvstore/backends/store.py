@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from msgspec import Struct, UnsetType
 
@@ -67,6 +67,43 @@ class ListOptions(Struct, frozen=True):
 
 PLAIN_LISTING = ListOptions()
 """The options of a listing of all keys with a prefix, in ascending order."""
+
+
+class ReceivedPage(Struct, frozen=True):
+    """A page of a listing whose entries may not be built yet, so that the next page can be requested first."""
+
+    next: str | None
+    """The `after` argument for the next page, or None on the last page."""
+    entry_count: int
+    largest_value_bytes: int
+    """The size of the largest value that the page contains, or 0 if it has no values."""
+    decode: Callable[[], values.ListPage]
+    """Builds the entries and returns the page. Raises KvstoreError if the response is malformed."""
+
+    @classmethod
+    def of(cls, page: values.ListPage) -> ReceivedPage:
+        """Wrap a page whose entries are already built."""
+        largest = max((len(entry.value or b"") for entry in page.entries), default=0)
+        return cls(page.next, len(page.entries), largest, lambda: page)
+
+
+@runtime_checkable
+class PrefetchingStore(Protocol):
+    """A store from which a listing may request its next page early, because cancelling that request is cheap."""
+
+    async def receive_page(
+        self,
+        prefix: str,
+        after: str | None,
+        limit: int,
+        options: CallOptions,
+        *,
+        with_values: bool,
+        listing: ListOptions,
+        is_large: bool,
+    ) -> ReceivedPage:
+        """Read a page like Store.page(). With `is_large`, it may have LARGE_PAGE_FACTOR times `limit` entries."""
+        ...
 
 
 class Store(Protocol):

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, StoreOpener
-from kvstore.values import Entry, ListPage
+from kvstore.api.list_pages import LARGE_PAGE_FACTOR
+from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, PrefetchingStore, ReceivedPage, StoreOpener
+from kvstore.values import Entry
 
 FIRST_PAGE_KEYS = 100
 """The number of keys in the first page. It is small, because many callers stop after a few keys."""
@@ -20,6 +21,8 @@ A slower caller would gain little. It would also get stale pages, and use up the
 """
 PREFETCH_TIMEOUT_S_MIN = 1.0
 """A listing with a shorter timeout never requests pages ahead of time, so that each request has its whole timeout."""
+LARGE_PAGE_VALUE_BYTES_MAX = 1_000
+"""Large pages are requested only while all values are smaller than this, so that they fit a page's 4 MiB of values."""
 LOOP_ITERATIONS_TO_SEND = 2
 """The number of event loop iterations after which a new task has written its request to an idle connection."""
 
@@ -51,7 +54,10 @@ class KeyPager:
 
     async def next_page(self) -> tuple[Entry, ...]:
         """Read the next page, which may be empty. Do not call this method once `is_over` is True."""
-        return self._advance(await self._fetch())
+        page = await self._fetch()
+        entries = page.decode().entries
+        self._advance(page)
+        return entries
 
     async def read_ahead(self) -> AsyncGenerator[tuple[Entry, ...]]:
         """Yield the remaining pages. In a long listing, a cluster prepares the next page while the caller has this one.
@@ -59,21 +65,25 @@ class KeyPager:
         Close the generator to cancel the request for that page.
         """
         now_s = asyncio.get_running_loop().time
-        prefetch: asyncio.Task[ListPage] | None = None
+        prefetch: asyncio.Task[ReceivedPage] | None = None
         consumed_pages = 0
+        seconds_per_entry = 0.0
         try:
             while not self.is_over:
-                entries = self._advance(await (prefetch or self._fetch()))
+                page = await (prefetch or self._fetch())
+                self._advance(page)
                 prefetch = None
                 if consumed_pages >= PAGES_BEFORE_PREFETCH and not self.is_over and await self._may_prefetch():
-                    prefetch = asyncio.ensure_future(self._fetch())
+                    prefetch = asyncio.ensure_future(self._fetch(self._suits_large_page(page, seconds_per_entry)))
                     prefetch.add_done_callback(_ignore_error)
                     for _ in range(LOOP_ITERATIONS_TO_SEND):  # The caller may not yield to the event loop.
                         await asyncio.sleep(0)
                 yielded_s = now_s()
-                yield entries
+                yield page.decode().entries
+                consumed_s = now_s() - yielded_s
                 consumed_pages += 1
-                if now_s() - yielded_s > PREFETCH_AGE_S_MAX:
+                seconds_per_entry = consumed_s / max(page.entry_count, 1)
+                if consumed_s > PREFETCH_AGE_S_MAX:
                     consumed_pages = 0
                     if prefetch is not None:
                         prefetch.cancel()
@@ -85,25 +95,36 @@ class KeyPager:
     async def _may_prefetch(self) -> bool:
         store = await self._open_store()
         timeout_s = store.timeout_s if self._options.timeout_s is None else self._options.timeout_s
-        return getattr(store, "can_prefetch_pages", False) and timeout_s >= PREFETCH_TIMEOUT_S_MIN
+        return isinstance(store, PrefetchingStore) and timeout_s >= PREFETCH_TIMEOUT_S_MIN
 
-    async def _fetch(self) -> ListPage:
-        limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
-        store = await self._open_store()
-        return await store.page(
-            self._prefix, self._after, limit, self._options, with_values=self._values, listing=self._listing
+    def _suits_large_page(self, previous: ReceivedPage, seconds_per_entry: float) -> bool:
+        """Return True if the values are small, and the caller wants a whole large page and will consume it in time."""
+        entries = LARGE_PAGE_FACTOR * self._page_keys
+        return (
+            (self._remaining is None or self._remaining >= entries)
+            and previous.largest_value_bytes < LARGE_PAGE_VALUE_BYTES_MAX
+            and entries * seconds_per_entry <= PREFETCH_AGE_S_MAX / 2
         )
 
-    def _advance(self, page: ListPage) -> tuple[Entry, ...]:
+    async def _fetch(self, is_large: bool = False) -> ReceivedPage:
+        limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
+        arguments = self._prefix, self._after, limit, self._options
+        store = await self._open_store()
+        if isinstance(store, PrefetchingStore):
+            return await store.receive_page(
+                *arguments, with_values=self._values, listing=self._listing, is_large=is_large
+            )
+        return ReceivedPage.of(await store.page(*arguments, with_values=self._values, listing=self._listing))
+
+    def _advance(self, page: ReceivedPage) -> None:
         if self._remaining is not None:
-            self._remaining -= len(page.entries)
+            self._remaining -= page.entry_count
         self._after = page.next
         self._page_keys = LIST_LIMIT_MAX
         self.is_over = page.next is None or self._remaining == 0
-        return page.entries
 
 
-def _ignore_error(task: asyncio.Task[ListPage]) -> None:
+def _ignore_error(task: asyncio.Task[ReceivedPage]) -> None:
     """Keep asyncio from logging the error of a page that the caller never asks for."""
     if not task.cancelled():
         task.exception()

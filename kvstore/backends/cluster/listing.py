@@ -3,26 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from msgspec import msgpack
 
 from kvstore.api.durations import seconds_until
-from kvstore.api.list_pages import PACKED_PAGE_TYPE, PackedPage
+from kvstore.api.list_pages import LARGE_PAGES, PACKED_PAGE_TYPE, PackedPage
 from kvstore.api.paths import LISTING
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.store import ListOptions
+from kvstore.backends.store import ListOptions, ReceivedPage
 from kvstore.errors import KvstoreError, Unsupported
 from kvstore.values import Entry, ListPage, common_prefix_entry
 
 _ACCEPT = {"Accept": f"{PACKED_PAGE_TYPE}, application/json"}
 """Asks for the compact form of a page. Older nodes respond in JSON, and reject a header that excludes JSON."""
+_ACCEPT_LARGE = {"Accept": f"{PACKED_PAGE_TYPE};{LARGE_PAGES}, application/json"}
 _decode_packed = msgpack.Decoder(PackedPage).decode
 
 
-async def fetch_page(nodes: Nodes, query: Mapping[str, str], listing: ListOptions, timeout_s: float) -> ListPage:
+async def fetch_page(
+    nodes: Nodes, query: Mapping[str, str], listing: ListOptions, timeout_s: float, *, is_large: bool
+) -> ReceivedPage:
     """Return the page that `query` and `listing` select. Raise Unsupported if no node knows the listing's options."""
     reverse = "true" if listing.reverse else ""
     texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
@@ -32,7 +36,7 @@ async def fetch_page(nodes: Nodes, query: Mapping[str, str], listing: ListOption
         # The client has validated these parameters, so a node rejects one only if it does not know it.
         return error.code == "bad-parameter" and error.fields.get("parameter") in parameters
 
-    request = Request("GET", LISTING, {**query, **parameters}, _ACCEPT)
+    request = Request("GET", LISTING, {**query, **parameters}, _ACCEPT_LARGE if is_large else _ACCEPT)
     try:
         response = await send_skipping_older_nodes(nodes, request, timeout_s, is_from_older_node)
     except KvstoreError as error:
@@ -44,13 +48,19 @@ async def fetch_page(nodes: Nodes, query: Mapping[str, str], listing: ListOption
             "Upgrade the nodes, or list without this option."
         )
         raise Unsupported(detail, status=error.status, feature=name) from error
-    return responses.decode_response(response, _page_of, is_read=True)
+    return responses.decode_response(response, _received_page_of, is_read=True)
 
 
-def _page_of(response: NodeResponse) -> ListPage:
+def _received_page_of(response: NodeResponse) -> ReceivedPage:
     if not response.headers.get("Content-Type", "").startswith(PACKED_PAGE_TYPE):
-        return responses.page_of(response)
+        return ReceivedPage.of(responses.page_of(response))
     page = _decode_packed(response.body)
+    largest = max([len(row.value) for row in page.rows if row.value], default=0)
+    decode = partial(responses.decode_response, response, partial(_page_of, page), is_read=True)
+    return ReceivedPage(page.next, len(page.rows), largest, decode)
+
+
+def _page_of(page: PackedPage, response: NodeResponse) -> ListPage:
     now_ms = page.now_ms
     entries = [
         Entry(

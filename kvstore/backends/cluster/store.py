@@ -29,7 +29,16 @@ from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_k
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
-from kvstore.backends.store import CALLER, PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
+from kvstore.backends.store import (
+    CALLER,
+    PLAIN_LISTING,
+    TIMEOUT_S,
+    BatchResults,
+    CallOptions,
+    ListOptions,
+    PageCount,
+    ReceivedPage,
+)
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
 
 LOCKS_PAGE_SIZE = "1000"
@@ -42,8 +51,6 @@ class HttpStore:
     can_start_on_calling_thread = True
     """Once the store is open, a key operation may start outside the event loop (see kvstore/client/calling_thread.py).
     """
-    can_prefetch_pages = True
-    """A listing may request its next page early, because cancelling is cheap (see kvstore/client/listing.py)."""
 
     def __init__(
         self,
@@ -220,13 +227,28 @@ class HttpStore:
         listing: ListOptions = PLAIN_LISTING,
     ) -> values.ListPage:
         """Return one page of the keys with this prefix."""
+        received = await self.receive_page(prefix, after, limit, options, with_values=with_values, listing=listing)
+        return received.decode()
+
+    async def receive_page(
+        self,
+        prefix: str,
+        after: str | None,
+        limit: int,
+        options: CallOptions,
+        *,
+        with_values: bool,
+        listing: ListOptions,
+        is_large: bool = False,
+    ) -> ReceivedPage:
+        """Return one page of the keys with this prefix, before its entries are built."""
         from kvstore.backends.cluster import listing as node_listing  # noqa: PLC0415 - for a fast CLI start
 
         query = query_of(
             options, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit
         )
         timeout_s = self.timeout_s if options.timeout_s is None else options.timeout_s
-        return await node_listing.fetch_page(self._nodes, query, listing, timeout_s)
+        return await node_listing.fetch_page(self._nodes, query, listing, timeout_s, is_large=is_large)
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes of the keys with this prefix, and switch to another node if the stream breaks."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.api.error_mapping import expires_in_s
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.list_pages import PACKED_PAGE_TYPE, PackedPage
+from kvstore.api.list_pages import LARGE_PAGE_FACTOR, LARGE_PAGES, PACKED_PAGE_TYPE, PackedPage
 from kvstore.api.paths import value_fields
 from kvstore.cluster.model.requests import (
     ListOk,
@@ -23,7 +23,7 @@ from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
-from kvstore.server.http.parsing.media_types import asks_for
+from kvstore.server.http.parsing.media_types import asks_for, has_accept_parameter
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
@@ -45,8 +45,7 @@ async def list_keys(context: RequestContext) -> Response:
     """Respond with one page of the keys in the requested range."""
     params = context.params
     is_packed = asks_for(context.request.headers, PACKED_PAGE_TYPE)
-    is_shortened = is_packed and context.service.overload.bulk.is_busy
-    page = await _paced_page(context, min(params.limit, BUSY_PAGE_KEYS) if is_shortened else params.limit)
+    page = await _paced_page(context, _packed_page_limit(context) if is_packed else params.limit)
     receipt = format_receipt(context.service.view, params.level, params.reads_needed, page.acks, page.replicas)
     headers = f"KV-Receipt: {receipt}\r\n{cors_headers(context.request)}"
     now_ms = context.service.wall_ms()
@@ -67,6 +66,15 @@ async def count_keys(context: RequestContext) -> Response:
     continuation = {} if page.next_after is None else {"next": page.next_after.decode()}
     receipt = batch_receipt(context.service.view, params.level)
     return json_response({"count": page.count, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+def _packed_page_limit(context: RequestContext) -> int:
+    """Return the most keys for a page in MessagePack: fewer on a busy node, and more if the client allows that."""
+    limit = context.params.limit
+    if context.service.overload.bulk.is_busy:
+        return min(limit, BUSY_PAGE_KEYS)
+    allows_large_page = has_accept_parameter(context.request.headers, PACKED_PAGE_TYPE, LARGE_PAGES)
+    return limit * LARGE_PAGE_FACTOR if allows_large_page else limit
 
 
 async def _paced_page(context: RequestContext, limit: int) -> ListOk:

@@ -29,6 +29,13 @@ def asks_for(headers: Headers, media_type: str) -> bool:
     return media_type in accept.lower() and accepts(accept, media_type)
 
 
+def has_accept_parameter(headers: Headers, media_type: str, parameter: str) -> bool:
+    """Return whether the request's Accept header names the media type with a parameter, given as "name=value"."""
+    parts = ",".join(headers.getall(hdrs.ACCEPT)).lower().split(",") if hdrs.ACCEPT in headers else []
+    ranges = ([piece.strip() for piece in part.split(";")] for part in parts)
+    return any(name == media_type and parameter in parameters for name, *parameters in ranges)
+
+
 @lru_cache(1_024)
 def accepts(accept: str, media_type: str) -> bool:
     """Return whether an Accept header allows the media type. The most specific range decides (RFC 9110, 12.5.1)."""

@@ -155,6 +155,21 @@ async def test_long_listing_requests_a_page_early_and_reports_its_error_in_order
     assert [request.query["limit"] for request in node.requests] == ["100", "1000", "1000", "1000"]
 
 
+@pytest.mark.parametrize(
+    ("limit", "value_bytes", "is_large"), [(None, 10, True), (4_002, 10, False), (None, 1_000, False)]
+)
+async def test_long_listing_allows_large_pages_only_within_its_limit_and_for_small_values(
+    monkeypatch: pytest.MonkeyPatch, limit: int | None, value_bytes: int, is_large: bool
+) -> None:
+    monkeypatch.setattr("kvstore.client.listing.PREFETCH_AGE_S_MAX", math.inf)
+    item = {"version": "1", "size": value_bytes, "content_type": "t", "value": "x" * value_bytes}
+    pages = [Respond(200, {"keys": [{"key": key, **item}], "next": key}) for key in "abc"]
+    node = ScriptedNode(*pages, listing_page("d", is_last=True))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        assert [entry.key async for entry in client.list(values=True, limit=limit)] == list("abcd")
+    assert ["pages=large" in request.headers["Accept"] for request in node.requests] == [False, False, False, is_large]
+
+
 async def test_listing_that_is_closed_cancels_the_page_that_it_requested_early() -> None:
     node = ScriptedNode(*map(listing_page, "abc"), StaySilent())
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 
 import pytest
+from msgspec import msgpack
 
+from kvstore.api.list_pages import PACKED_PAGE_TYPE, PackedPage
 from kvstore.cluster.model.requests import TimedOut
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 
@@ -27,6 +29,16 @@ async def test_pages_list_all_keys_in_byte_order(node: HttpNode) -> None:
             break
         after = "&after=" + page["next"].replace("/", "%2F")
     assert found == ["a", "a/b", "a/b/c", "b", "z", "\u00e9"]
+
+
+@pytest.mark.parametrize(("parameter", "keys"), [("", "a"), ("; pages=large", "abcd"), ("; pages=other", "a")])
+async def test_packed_page_exceeds_the_limit_only_if_the_client_allows_it(
+    node: HttpNode, parameter: str, keys: str
+) -> None:
+    await put_keys(node, *"abcde")
+    headers = {"Accept": f"{PACKED_PAGE_TYPE}{parameter}, application/json"}
+    page = msgpack.decode((await node.request("GET", "/v1/kv?limit=1", headers=headers)).body, type=PackedPage)
+    assert (b"".join(row.key for row in page.rows).decode(), page.next) == (keys, keys[-1])
 
 
 async def test_listing_shows_version_size_and_content_type(node: HttpNode) -> None:
