@@ -52,6 +52,7 @@ from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.cluster.runtime.traffic import TrafficMeter
 from kvstore.cluster.snapshots.preimages import SnapshotPreimages
 from kvstore.cluster.snapshots.restore import BackupRestorer
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
@@ -273,8 +274,10 @@ class NodeComponents(ABC):
 
     def _build_recovery(self, directory_identity: str, scrub_period_s: float) -> None:
         self.topology_register = TopologyRegister(self.services, self.adopt_topology)
+        self.traffic = TrafficMeter(self._clock)
         self.state_loss = StateLossDetector(
             self.services,
+            self.traffic,
             directory_identity=directory_identity,
             clock_offset_max_s=self._clock_offset_max_s,
             scrub_period_s=scrub_period_s,
@@ -315,7 +318,7 @@ class NodeComponents(ABC):
         self.replica.states.subscribe_accepted(self.watches.log.add)
 
     def _build_rebalancing(self, move_bytes_per_s: int) -> None:
-        self.throttle = Throttle(self._clock, move_bytes_per_s)
+        self.throttle = Throttle(self._clock, self.traffic, move_bytes_per_s)
         self.rebalancer = Rebalancer(
             self.services,
             self.topology_register,

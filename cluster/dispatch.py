@@ -48,8 +48,9 @@ from kvstore.cluster.protocol.watch_messages import ListExpiringKeys, ReadChange
 Handler = Callable[[Any, int, Respond, int], None]
 """Handles one type of request. The arguments are those of RequestDispatcher.dispatch."""
 
-_CLIENT_TRAFFIC = frozenset({DigestRead, AcceptMany, Forward, *get_args(ReplicaRequest)})
-"""The request types that show that clients are active. Rebalancing slows down while such requests arrive."""
+_SINGLE_KEY_REQUESTS = frozenset({Forward, *get_args(ReplicaRequest)})
+RANGE_READ_KEYS = 20
+"""When client traffic is measured, a read of a key range counts as this many keys, as it costs at least as much."""
 _TOKEN_READS = DigestRead([TOKENS_KEY]), ReadRecord(TOKENS_KEY, value=True), ReadRecord(TOKENS_KEY, value=False)
 """The reads with which nodes refresh the access tokens. They occur without clients, so they are not client traffic."""
 
@@ -63,7 +64,7 @@ class RequestDispatcher:
         self._replica = node.replica
         self._topology = node.services.topology
         self._tasks = node.services.tasks
-        self._throttle = node.throttle
+        self._traffic = node.traffic
         self._locks = node.locks
         self._sizes = node.sizes
         self._collect_stats: Callable[[], Awaitable[StatsSample]] | None = None
@@ -107,9 +108,8 @@ class RequestDispatcher:
             respond: Called as `respond(token, reply)`, either at once or later.
             token: Identifies the request to `respond`.
         """
-        request_type = type(request)
-        self._throttle.requests += request_type in _CLIENT_TRAFFIC and request not in _TOKEN_READS
-        self.handlers[request_type](request, age_ms, respond, token)
+        self._traffic.keys += _client_keys(request)
+        self.handlers[type(request)](request, age_ms, respond, token)
 
     def _in_task(self, serve: Callable[[Any, Respond, int], Coroutine[Any, Any, None]], task_name: str) -> Handler:
         """Return a handler that runs the coroutine function `serve` in a new task."""
@@ -168,6 +168,17 @@ class RequestDispatcher:
             # Check the health again, because rows may have been lost during the scan.
             reason = self._health.read_rejection() if self._health.flags else None
         respond(token, Unhealthy(reason) if reason is not None else reply)
+
+
+def _client_keys(request: PeerRequest) -> int:
+    """Return the number of keys that a request reads or writes for clients. Background work slows down for those."""
+    if type(request) is AcceptMany:
+        return len(request.accepts)
+    if type(request) is ReadRange:
+        return RANGE_READ_KEYS
+    if type(request) is DigestRead:
+        return 0 if request in _TOKEN_READS else len(request.keys)
+    return int(type(request) in _SINGLE_KEY_REQUESTS and request not in _TOKEN_READS)
 
 
 def _inline(serve: Callable[[Any, Respond, int], None]) -> Handler:

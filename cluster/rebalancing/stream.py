@@ -68,7 +68,7 @@ LISTED_PER_STEP = 4
 COPY_BYTES = 1 << 20
 """The maximum number of bytes that a node which copies a partition requests from the source replica at a time."""
 CONCURRENT_PARTITIONS = 3
-"""The number of partitions that a node copies at once while no client is active.
+"""The number of partitions that a node copies at once while it has little client traffic.
 
 The old replicas then read the next block while the new replica stores the previous one.
 """
@@ -113,7 +113,7 @@ class PartitionStream:
         )
         self._wait_reasons: dict[int, str] = {}
         self._busy_lock = asyncio.Lock()
-        """While clients are active, this lock lets only one block be copied at a time."""
+        """While clients keep this node busy, this lock lets only one block be copied at a time."""
 
     @property
     def fractions_done(self) -> dict[int, float]:

@@ -13,12 +13,15 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.traffic import TrafficMeter
 from kvstore.storage.engine import CorruptRow, StorageEngine, StorageError
 
 STEP_ROWS = 250
 """The number of rows that the background check for corruption reads in one batch."""
 ROWS_PER_S = 5_000
-"""The maximum number of rows that the scrubber checks per second, which keeps it from slowing down requests."""
+"""The maximum number of rows that the scrubber checks per second on an idle node. This takes a tenth of a core."""
+BUSY_ROWS_PER_S = 500
+"""The same limit for a node that is busy with client requests. A pass over a million rows then takes 35 minutes."""
 log = structlog.get_logger()
 
 
@@ -33,12 +36,14 @@ class Scrubber:
         self,
         engine: StorageEngine,
         clock: Clock,
+        traffic: TrafficMeter,
         period_s: float,
         on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]],
     ) -> None:
         """Set up the scrubber. `on_corrupt` receives the corrupt rows, and is awaited before the sweep continues."""
         self._engine = engine
         self._clock = clock
+        self._traffic = traffic
         self._period_s = period_s
         self._on_corrupt = on_corrupt
         self.rows = 0
@@ -66,4 +71,5 @@ class Scrubber:
                 await self._on_corrupt(page.corrupt)
             last = page.last
             if last is not None:
-                await asyncio.sleep(STEP_ROWS / ROWS_PER_S)
+                rows_per_s = ROWS_PER_S - self._traffic.load() * (ROWS_PER_S - BUSY_ROWS_PER_S)
+                await asyncio.sleep(STEP_ROWS / rows_per_s)

@@ -49,6 +49,7 @@ from kvstore.cluster.recovery.startup_check import (
     StartupCheck,
     StateIntegrity,
 )
+from kvstore.cluster.runtime.traffic import TrafficMeter
 
 PERSIST_CHECK_S = 1.0
 """How often a node checks whether to save what it remembers about its peers' data directories and commit counts."""
@@ -66,6 +67,7 @@ class StateLossDetector:
     def __init__(
         self,
         services: NodeServices,
+        traffic: TrafficMeter,
         *,
         directory_identity: str,
         clock_offset_max_s: float,
@@ -77,6 +79,7 @@ class StateLossDetector:
 
         Args:
             services: The shared components of this node.
+            traffic: The measure of client traffic, for which the background check for corrupt rows slows down.
             directory_identity: A string that differs between a data directory and any copy of that directory.
             clock_offset_max_s: The largest tolerated offset of a node's wall clock.
             scrub_period_s: The period of the background check for corrupt rows.
@@ -128,7 +131,9 @@ class StateLossDetector:
         self.source = RecoverySource(services)
         self.recovery = PartitionRecovery(services, self.rounds, self._on_recovered)
         self.quarantine = Quarantine(services, self.rounds, self.recovery, self.report_loss)
-        self.scrubber = Scrubber(engine, services.context.clock, scrub_period_s, self.quarantine.handle_corrupt_rows)
+        self.scrubber = Scrubber(
+            engine, services.context.clock, traffic, scrub_period_s, self.quarantine.handle_corrupt_rows
+        )
         self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
 
     @staticmethod
