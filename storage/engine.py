@@ -57,6 +57,8 @@ MEMBERS_CHANGED_METADATA = "members_changed"
 Writing this entry raises the schema version, so releases that assume fixed membership reject the data directory.
 """
 
+INLINE_KEYS_MAX = 64
+"""The most keys that StorageEngine.try_load reads. For more keys, a thread costs little compared with the read."""
 PURGEABLE_KEYS_MAX = 8_000
 """The default number of keys that StorageEngine.purgeable returns. It bounds the memory that a purge uses."""
 
@@ -235,6 +237,13 @@ class StorageEngine(Protocol):
 
         Checksums are verified, and a key whose row fails the check maps to CorruptState. If `values` is False, the
         engine may leave out the values, lineages and request logs of the records.
+        """
+
+    def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
+        """Return what `load` would return, but at once, or return None if the caller must use `load` instead.
+
+        The call blocks the event loop, so an engine returns None unless it expects the read to be very fast. It also
+        returns None instead of reporting an error or a corrupt row. The keys should have small values.
         """
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:

@@ -1,7 +1,8 @@
 """Loads uncached keys from disk, and queues the requests for each key in arrival order until it is loaded.
 
-Keys are read in batches: the keys that are requested before a load starts are all read by that load. A key that the key
-filter (key_filter.py) shows to be new is not looked up on disk.
+A key that the key filter (key_filter.py) shows to be new is not looked up on disk. A few keys with small values are
+read at once if the storage engine can do that quickly, so their requests do not wait. All other keys are read in the
+background, in batches: the keys that are requested before a load starts are all read by that load.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unhealthy
 from kvstore.cluster.replica.record_cache import CacheEntry
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once
-from kvstore.storage.engine import CorruptState, StorageEngine, StorageError
+from kvstore.storage.engine import INLINE_KEYS_MAX, CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import ReplicaState
 
 LOADING_KEYS_MAX = 20_000
@@ -61,9 +62,9 @@ class RecordLoader:
         return key in self._waiting
 
     def entries_of(self, keys: Sequence[bytes]) -> list[CacheEntry | None]:
-        """Return the cache entry of each key, or None if the key is corrupt or must first be read from disk.
+        """Return the cache entry of each key, or None if the key is corrupt or must be read in the background.
 
-        New keys are added to the cache, so the caller must shrink the cache when it has used the entries.
+        Keys may be added to the cache, so the caller must shrink the cache when it has used the entries.
         """
         entries = self._states.cache.get_all(keys)
         if all(entries):
@@ -72,16 +73,25 @@ class RecordLoader:
         if self._waiting or self._states.corrupt:
             missing = [key for key in missing if key not in self._waiting and key not in self._states.corrupt]
         added = self._states.cache_new(missing)
-        if len(added) == len(keys):
+        if len(added) < len(missing):
+            added |= self._load_inline([key for key in missing if key not in added] if added else missing)
+        elif len(added) == len(keys):
             return list(added.values())
         return [entry or added.get(key) for key, entry in zip(keys, entries, strict=True)] if added else entries
+
+    def _load_inline(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
+        """Read uncached keys into the cache without waiting, and return their entries. Return none if that is slow."""
+        if len(keys) > INLINE_KEYS_MAX or not all(map(self._states.cache.large_values.is_small, keys)):
+            return {}
+        found = self._engine.try_load(keys)
+        return self._states.cache_loaded(found) if found else {}
 
     def submit(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Load the request's key and then process the request, or reply with Unhealthy if the key cannot be loaded."""
         key = request.key
         if key in self._states.corrupt:
             respond(token, Unhealthy(self._states.corrupt[key]))
-        elif key not in self._waiting and self._states.cache_new([key]):
+        elif key not in self._waiting and (self._states.cache_new([key]) or self._load_inline([key])):
             call_safely(self._handle, request, respond, token)
             self._states.shrink()
         elif loads := self._loads_of((key,)):

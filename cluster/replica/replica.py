@@ -268,14 +268,26 @@ class Replica:
         return self._accept_with_barriers if self.barriers.is_active else self._acceptor.accept
 
     def peek_readable(self, key: bytes) -> ReplicaState | None:
-        """Return the key's state if it is cached and committed and this node is healthy, and otherwise None."""
+        """Return the key's state if it is committed and available at once, and this node is healthy, or else None."""
         if self._health.flags:
             return None
-        return self.peek_committed(key)
+        entry = self._cache.get(key)
+        if entry is None:
+            return self._readable_states([key])[0]
+        return entry.state if entry.ticket <= self._commits.committed else None
+
+    def _readable_states(self, keys: Sequence[bytes]) -> list[ReplicaState | None]:
+        """Return what peek_readable() returns for each of the keys."""
+        if self._health.flags:
+            return [None] * len(keys)
+        committed = self._commits.committed
+        entries = self._loader.entries_of(keys)
+        self.states.shrink()
+        return [entry.state if entry is not None and entry.ticket <= committed else None for entry in entries]
 
     def handle_digest_read(self, digest_read: DigestRead, respond: Respond, token: int) -> None:
         """Reply with the ballot of each key, or with UNKNOWN_BALLOT for a key that cannot be read immediately."""
-        states = map(self.peek_readable, digest_read.keys)
+        states = self._readable_states(digest_read.keys)
         respond(token, DigestReply([UNKNOWN_BALLOT if state is None else state.ballot for state in states]))
 
     def peek(self, key: bytes) -> ReplicaState | None:

@@ -157,9 +157,11 @@ class KeyStates:
         self._apply_watermarks_to(added)
         return added
 
-    def cache_loaded(self, found: Mapping[bytes, ReplicaState]) -> None:
-        """Cache states that were read from disk."""
-        self._apply_watermarks_to(self.cache.add_loaded(found))
+    def cache_loaded(self, found: Mapping[bytes, ReplicaState]) -> dict[bytes, CacheEntry]:
+        """Cache states that were read from disk, and return the new entries."""
+        added = self.cache.add_loaded(found)
+        self._apply_watermarks_to(added)
+        return added
 
     def _apply_watermarks_to(self, added: Mapping[bytes, CacheEntry]) -> None:
         """Apply the GC watermark and the Paxos promise of each key's partition to its new cache entry."""

@@ -137,6 +137,7 @@ class SqliteEngine:
                 jitter_of(self.incarnation),
             )
             self._writer.journalled = {}
+            self._journal.scale_to(self._directory.pages_in_database())
             self._flusher = self._create_flusher()
             if self._closing is not None:
                 self._flusher.stop()
@@ -175,12 +176,28 @@ class SqliteEngine:
         reader = self._usable_reader()
         if not len(self._journal):
             return await reader.load(keys, values=values)
-        found: dict[bytes, ReplicaState | CorruptState] = {
+        found, rest = self._load_journalled(keys)
+        return {**found, **(await reader.load(rest, values=values) if rest else {})}
+
+    def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
+        """Return the committed state of each key without using a thread, or None if `load` must be used instead."""
+        try:
+            reader = self._usable_reader()
+        except StorageError:
+            return None
+        found, rest = self._load_journalled(keys)
+        if not rest:
+            return found
+        rows = reader.try_load(rest)
+        return None if rows is None else found | rows
+
+    def _load_journalled(self, keys: Sequence[bytes]) -> tuple[dict[bytes, ReplicaState], Sequence[bytes]]:
+        """Return the states of the keys that are in the journal of recent writes, and the other keys."""
+        found = {
             key: state if state.watermark == NONE else ReplicaState(state.promised, state.record)
             for key, state in self._journal.get_many(keys).items()
         }
-        rest = [key for key in keys if key not in found] if found else keys
-        return found | await reader.load(rest, values=values) if rest else found
+        return found, [key for key in keys if key not in found] if found else keys
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         """Return the records of these keys and the sizes of their values, without reading the values from disk."""

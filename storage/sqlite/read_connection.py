@@ -16,6 +16,11 @@ from kvstore.storage.sqlite.rows import SqlRow, decode_text
 from kvstore.storage.sqlite.thread import WorkerThread
 
 
+def read_only_uri(database: Path) -> str:
+    """Return the SQLite URI that opens a database for reading only."""
+    return f"{database.absolute().as_uri()}?mode=ro&cache=private"
+
+
 class ReadConnection:
     """Runs read-only queries on the thread of one aiosqlite connection.
 
@@ -24,7 +29,7 @@ class ReadConnection:
     """
 
     def __init__(self, database: Path, cache_bytes: int) -> None:
-        self._uri = f"{database.absolute().as_uri()}?mode=ro&cache=private"
+        self._uri = read_only_uri(database)
         self._cache_bytes = cache_bytes
         self._connection: aiosqlite.Connection | None = None
 

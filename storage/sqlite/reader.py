@@ -1,14 +1,16 @@
 """The read queries of the SQLite storage engine.
 
 Key lookups, scans and the background corruption check (the scrub) each have their own read-only connection and thread,
-so a long scan never delays a lookup. The queries see only the records table; SqliteEngine adds the recent writes that
-are still in the state journal. storage/engine.py documents the methods in full.
+so a long scan never delays a lookup. A lookup of a few keys can also run without a thread (inline_reader.py). The
+queries see only the records table; SqliteEngine adds the recent writes that are still in the state journal.
+storage/engine.py documents the methods in full.
 """
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +29,7 @@ from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
 from kvstore.storage.sqlite.indexes import for_legacy_indexes
+from kvstore.storage.sqlite.inline_reader import InlineReader
 from kvstore.storage.sqlite.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
 from kvstore.storage.sqlite.thread import WorkerThread
@@ -63,12 +66,13 @@ class SqliteReader:
     def __init__(self, database: Path, cache_bytes: int) -> None:
         self._connections = [ReadConnection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
         self._loads, self._scans, self._scrubs = self._connections
+        self._inline: InlineReader | None = None
         self.has_legacy_indexes = False
         """True if the database still has the indexes of an older release (see indexes.py)."""
 
     @classmethod
     async def open(cls, database: Path, cache_bytes: int, daemon_thread: WorkerThread) -> SqliteReader:
-        """Open the three read connections, which share `cache_bytes` of page cache.
+        """Open the read connections, which share `cache_bytes` of page cache.
 
         ReadConnection.open explains `daemon_thread`. Raises DataDirectoryUnusable or sqlite3.Error.
         """
@@ -76,6 +80,7 @@ class SqliteReader:
         try:
             for connection in reader._connections:
                 await connection.open(daemon_thread)
+            reader._inline = await daemon_thread.submit(partial(InlineReader, database))
         except BaseException:
             await reader.close()
             raise
@@ -88,6 +93,10 @@ class SqliteReader:
         for start in range(0, len(unique_keys), KEYS_PER_LOAD[-1]):
             found.update(await self._load_chunk(unique_keys[start : start + KEYS_PER_LOAD[-1]], values))
         return found
+
+    def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
+        """Return the stored state of each key without using a thread, or None if `load` must be used instead."""
+        return None if self._inline is None else self._inline.load(keys)
 
     async def _load_chunk(self, keys: list[bytes], values: bool) -> dict[bytes, ReplicaState | CorruptState]:
         size = next(size for size in KEYS_PER_LOAD if size >= len(keys))
@@ -273,6 +282,8 @@ class SqliteReader:
 
     async def close(self) -> None:
         """Wait for the queries in progress and close the read connections. Safe to call twice."""
+        if self._inline is not None:
+            self._inline.close()
         for connection in self._connections:
             await connection.close()
 

@@ -184,6 +184,8 @@ READER_SETTINGS = (
     PragmaSetting("wal_autocheckpoint", 0, "only one connection may run checkpoints"),
 )
 
+NO_BUSY_WAIT = PragmaSetting("busy_timeout", 0, "a query on the event loop must not wait for a lock")
+
 
 def cache_setting(cache_bytes: int) -> PragmaSetting:
     """Return the PRAGMA that limits a connection's page cache to `cache_bytes`. A negative value means KiB."""

@@ -264,6 +264,7 @@ class Machine:
             return
         engine = SimulatedDisk(self.directory, commit_delay=self._commit_delay)
         engine.machine = self
+        engine.loads_inline = int(engine.incarnation, 16) % 2 == 0
         process = self.process = NodeProcess(self, engine, Random(self.random.getrandbits(64)))
         self.network.loop.create_task(self._run(process, admitted_to), context=process.lifetime.context)
 

@@ -129,6 +129,8 @@ class MemoryEngine:
         self, directory: MemoryDirectory | None = None, *, commit_delay: Callable[[], Awaitable[None]] = _one_tick
     ) -> None:
         self.directory = directory if directory is not None else MemoryDirectory()
+        self.loads_inline = False
+        """Whether try_load() returns states. By default, every read of an uncached key has to wait for load()."""
         self._commit_delay = commit_delay
         self._last_write: asyncio.Task[None] | None = None
         self._unusable: StorageError | None = StorageError(
@@ -174,6 +176,11 @@ class MemoryEngine:
             key: CorruptState(corrupt[key]) if key in corrupt else self.directory.states.get(key, _UNKNOWN_KEY)
             for key in keys
         }
+
+    def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
+        if not self.loads_inline or self._unusable or not self.directory.corrupt_rows.keys().isdisjoint(keys):
+            return None
+        return {key: self.directory.states.get(key, _UNKNOWN_KEY) for key in keys}
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         self._check_usable()

@@ -196,6 +196,23 @@ async def test_key_that_was_never_stored_is_not_looked_up_on_disk(monkeypatch: p
     assert loaded == [KEY]
 
 
+async def test_uncached_key_is_read_without_waiting_only_if_its_value_is_small() -> None:
+    cluster = await form_cluster()
+    await cluster.put(0, b"small", b"x")
+    await cluster.put(0, b"large", b"x" * (SMALL_VALUE_BYTES_MAX + 1))
+    await asyncio.sleep(1)
+    node = cluster.nodes[0]
+    node.engine.loads_inline = True
+    node.replica.states.cache._bytes_max = 1
+    node.replica.states.shrink()
+    replies = dict[int, PeerReply]()
+    for token, key in enumerate((b"small", b"large")):
+        node.replica.handle(ReadRecord(key, value=True), replies.__setitem__, token)
+    assert replies == {0: RecordReply(node.engine.directory.states[b"small"].record, False)}
+    assert node.replica.peek_readable(b"small") == node.engine.directory.states[b"small"]
+    assert len(node.replica.states.cache) == 0
+
+
 def test_key_filter_knows_every_added_key_and_few_others() -> None:
     key_filter = KeyFilter()
     key_filter.is_complete = True
