@@ -59,7 +59,7 @@ Writing this entry raises the schema version, so releases that assume fixed memb
 
 INLINE_KEYS_MAX = 64
 """The most keys that StorageEngine.try_load reads. For more keys, a thread costs little compared with the read."""
-PURGEABLE_KEYS_MAX = 8_000
+PURGEABLE_KEYS_MAX = 32_000
 """The default number of keys that StorageEngine.purgeable returns. It bounds the memory that a purge uses."""
 
 
@@ -338,12 +338,14 @@ class StorageEngine(Protocol):
 
     async def purgeable(
         self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
-    ) -> list[bytes]:
+    ) -> dict[bytes, int]:
         """Return up to `limit` keys with hashes in [start, end) that garbage collection may purge up to `ballot_max`.
 
         These are tombstones, values that expired before `expired_before_ms`, and rows with only a promise. Neither
         their ballot nor their promise exceeds `ballot_max`. Keys with fencing tokens are excluded, because the tokens
-        must outlive the key. The keys are in no particular order.
+        must outlive the key. A row whose header is corrupt is excluded too.
+
+        The result maps each key to the ballot of its record, or to NONE if it has no record. It is not sorted.
         """
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:

@@ -47,6 +47,9 @@ STEP_BYTES = 1 << 20
 """How much unused database space is returned to the file system at a time: 256 pages, which take a few milliseconds."""
 PAUSE_S = 0.25
 """The pause between two background steps that return space to the file system, which leaves time for writes."""
+DELAYS_MAX = 6
+"""The most delays that a SpaceReclaimer waits in a row, so that space is returned even if rows are deleted constantly.
+"""
 LARGE_WAL_BYTES = 96 << 20
 """A write-ahead log of this size means that a long read transaction holds it open. Normally it is emptied much earlier.
 """
@@ -189,7 +192,7 @@ class SpaceReclaimer:
         step_bytes: int = STEP_BYTES,
         delay_s: float = 0.0,
     ) -> None:
-        """Each pass starts after `delay_s`, so that new rows can reuse the space first."""
+        """A pass waits until start() has not been called for `delay_s`, so that new rows can reuse the space first."""
         self._delay_s = delay_s
         self._engine = engine
         self._commits = commits
@@ -209,8 +212,7 @@ class SpaceReclaimer:
         """Reclaim space until none is left. If the disk is too full even for that, give up until the next start()."""
         try:
             while self._is_requested:
-                if self._delay_s:
-                    await asyncio.sleep(self._delay_s)
+                await self._wait_until_deletions_pause()
                 self._is_requested = False
                 is_any_left = True
                 while is_any_left:
@@ -224,3 +226,10 @@ class SpaceReclaimer:
                 log.warning("cannot return the space of purged rows to the file system", error=str(error))
             self._has_failed = True
             await asyncio.sleep(PAUSE_S)
+
+    async def _wait_until_deletions_pause(self) -> None:
+        for _ in range(DELAYS_MAX if self._delay_s else 0):
+            self._is_requested = False
+            await asyncio.sleep(self._delay_s)
+            if not self._is_requested:
+                return

@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import repeat
 
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
-from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record
+from kvstore.cluster.replica.hash_trees import HashTrees, digest, digest_of_record
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.storage.group_commit import GroupCommit
-from kvstore.storage.keyspace import hash_of, slices_of
+from kvstore.storage.keyspace import hash_of, hashes_of, slices_of
 from kvstore.storage.record import Record, ReplicaState
 
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
@@ -71,7 +72,7 @@ class KeyStates:
         entry.
         """
         if self.purging:
-            self.purging.get(self.trees.partition_of(key), set()).add(key)
+            self.exclude_from_purge(key)
         state = decision.state
         ticket = self.commits.put(key, state)
         digest = None if entry is None else entry.digest
@@ -147,9 +148,26 @@ class KeyStates:
 
         The caller must update the cache.
         """
+        self.exclude_from_purge(key)
         if record is not None:
             self.commits.set_leaf(*self.trees.replace_digest(hash_of(key), digest_of_record(key, record), 0))
         return self.commits.drop(key)
+
+    def drop_unfenced(self, ballots: Mapping[bytes, int]) -> int:
+        """Delete rows without fencing tokens in the next disk commit, and return the number of the commit to wait for.
+
+        `ballots` has the ballot of each key's record, or NONE if there is no record. The caller must update the cache.
+        """
+        digests = [digest(key, ballot) if ballot else 0 for key, ballot in ballots.items()]
+        for leaf, total in self.trees.replace_digests(zip(hashes_of(ballots), digests, repeat(0))).items():
+            self.commits.set_leaf(leaf, total)
+        for key in ballots:
+            self.commits.drop(key)
+        return self.commits.ticket
+
+    def exclude_from_purge(self, key: bytes) -> None:
+        """Keep a purge that is in progress from deleting the key's row, because the row is about to change."""
+        self.purging.get(self.trees.partition_of(key), set()).add(key)
 
     def cache_new(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
         """Cache those keys that this replica has certainly never held, and return their entries."""

@@ -313,8 +313,8 @@ class SqliteEngine:
 
     async def purgeable(
         self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
-    ) -> list[bytes]:
-        """Return up to `limit` keys in a range of key hashes that garbage collection may purge.
+    ) -> dict[bytes, int]:
+        """Return up to `limit` keys in a range of key hashes that garbage collection may purge, with their ballots.
 
         Journalled writes are flushed to the table only if they could change the result. They are almost always too
         recent to purge, and they rarely replace a row that is old enough.

@@ -30,6 +30,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
 from kvstore.storage.sqlite.indexes import for_legacy_indexes
 from kvstore.storage.sqlite.inline_reader import InlineReader
+from kvstore.storage.sqlite.purgeable import SELECT_PURGEABLE, ballots_of_intact_rows
 from kvstore.storage.sqlite.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
 from kvstore.storage.sqlite.thread import WorkerThread
@@ -243,10 +244,12 @@ class SqliteReader:
         bounds = max(prefix, successor(after)), prefix + b"\xff"  # Keys are UTF-8, which never contains 0xFF.
         return [(row[0], row[1]) for row in await self.fetch_step(schema.EXPIRING, (*bounds, from_ms, until_ms, limit))]
 
-    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int) -> list[bytes]:
-        """Return up to `limit` keys with hashes in [start, end) that garbage collection may purge."""
-        found = await self.fetch_step(schema.PURGEABLE, (start, end, ballot_max, expired_before_ms, limit))
-        return [row[1] for row in found if _has_correct_hash(row)]
+    async def purgeable(
+        self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int
+    ) -> dict[bytes, int]:
+        """Return up to `limit` keys with hashes in [start, end) that garbage collection may purge, with ballots."""
+        (result,) = await self.fetch_step(SELECT_PURGEABLE, (start, end, ballot_max, expired_before_ms, limit))
+        return ballots_of_intact_rows(result)
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
         """Return one page of the hints (writes kept for unreachable replicas) whose numbers are above `after`."""

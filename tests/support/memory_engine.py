@@ -288,15 +288,17 @@ class MemoryEngine:
 
     async def purgeable(
         self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
-    ) -> list[bytes]:
+    ) -> dict[bytes, int]:
         page = await self.rows(start, end, None, len(self.directory.states))
-        return [
-            row.key
+        found = [
+            (row.key, row.ballot)
             for row in page.rows
             if max(row.ballot, row.promised) <= ballot_max
             and (row.ballot == NONE or row.tombstone or 0 < row.expires_at_ms < expired_before_ms)
             and not row.fences
-        ][:limit]
+            and row.key not in self.directory.corrupt_rows
+        ]
+        return dict(found[:limit])
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
         self._check_usable()

@@ -8,6 +8,9 @@ be costly and useless, because it forces journalled writes into the main table
 (storage/sqlite/journals/state_journal.py). So the leaves are checked again, as long as each check at least halves the
 number that differ. Rows are listed only for the leaves that differed every time.
 
+While the replicas purge a partition's tombstones, each at its own pace, almost all of its leaves differ. Both sides
+therefore wait for the end of their purge before they check the leaves.
+
 A reply is sent only after the data that it describes is on disk, so a peer never learns of a record that a power
 failure could still undo.
 """
@@ -22,7 +25,7 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.messages import PeerReply, Respond, Unhealthy
+from kvstore.cluster.protocol.messages import PeerReply, PeerResult, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
     CompareLeaves,
@@ -183,10 +186,22 @@ class ReplicaComparer:
         for partition in partitions:
             if session.should_stop:
                 break
-            reply = await session.compare(CompareLeaves(partition, pack(trees.leaf_sums(partition))))
+            reply = await self._compare_leaves(session, partition)
             if isinstance(reply, LeavesCompared):
                 differing[partition] = set(reply.leaves).intersection(trees.leaves_of(partition))
         return differing
+
+    async def _compare_leaves(self, session: PeerSession, partition: int) -> PeerResult:
+        """Send a partition's hash tree leaves to the peer. Send them again if a purge began before the reply came."""
+        services = self._services
+        operations = services.replica.partitions
+        watermarks = services.watermarks.gc_watermarks
+        while True:
+            await operations.wait_for_purge(partition)
+            watermark = watermarks.get(partition)
+            reply = await session.compare(CompareLeaves(partition, pack(services.trees.leaf_sums(partition))))
+            if session.should_stop or (watermarks.get(partition) == watermark and not operations.is_purging(partition)):
+                return reply
 
     async def _compare_rows(
         self, session: PeerSession, leaves: Iterable[int], watermark: int, found: list[Difference]
@@ -235,10 +250,16 @@ class ReplicaComparer:
             respond(token, Unhealthy(reason))
         elif isinstance(request, CompareEntries):
             self._services.tasks.spawn(self._reply_with_entries(request, respond, token), "compare entries")
+        elif isinstance(request, CompareLeaves) and self._services.replica.partitions.is_purging(request.partition):
+            self._services.tasks.spawn(self._handle_after_purge(request, respond, token), "compare leaves")
         else:
             reply = self._roots_reply(request) if isinstance(request, CompareRoots) else self._leaves_reply(request)
             commits = self._services.commits
             commits.on_durable(commits.ticket, partial(respond, token, reply))
+
+    async def _handle_after_purge(self, request: CompareLeaves, respond: Respond, token: int) -> None:
+        await self._services.replica.partitions.wait_for_purge(request.partition)
+        self.handle(request, respond, token)
 
     def _rejection_reason(self, request: CompareRequest) -> str | None:
         """Return why this node cannot serve a comparison request, or None. Raises ValueError if it is malformed."""

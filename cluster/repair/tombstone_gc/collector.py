@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from functools import partial
-from itertools import starmap
 
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import PeerRequest, PeerResult, Unhealthy
 from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
 from kvstore.cluster.repair.anti_entropy.comparison import ReplicaComparer
@@ -32,10 +32,12 @@ REPLY_TIMEOUT_S = 5.0
 """How long tombstone GC waits for a member to reply about its barrier, the guard against old writes before a purge."""
 PURGE_TIMEOUT_S = 30.0
 """The timeout of a request to purge tombstones. It is long because a replica may delete thousands of rows first."""
-PARTITIONS_AT_ONCE = 11
-"""The most partitions that are purged together. Their tombstones share database pages, which are then written once."""
-GROUP_S_MAX = 5.0
-"""A partition waits at most about this long for others to be purged with. Barriers expire much later."""
+PARTITIONS_AT_ONCE = 32
+"""The most partitions that go through the steps of tombstone GC together.
+
+Their comparisons wait for writes in flight at the same time, and their tombstones share database pages, which are then
+written once (see replica/purging.py).
+"""
 FULL_PASS_EVERY = 30
 """One in this many GC passes also covers the partitions in which this node has nothing to purge, because other replicas
 may still hold tombstones there.
@@ -85,33 +87,47 @@ class TombstoneCollector:
         services.replica.barriers.expire(services.context.clock.monotonic_s())
         self._passes += 1
         is_full_pass = self._passes % FULL_PASS_EVERY == 0
-        purged = 0
-        confirmed: list[tuple[tuple[int, ...], Purge]] = []
-        began_s = services.context.clock.monotonic_s()
         topology = services.topology()
+        own_partitions = []
         for partition, node_ids in enumerate(topology.replica_ids):
-            leader = next(iter(services.context.peer_health.writable(node_ids, needs_space=False)), None)
-            try:
-                if leader == services.node_id and (purge := await self._confirm(partition, node_ids, is_full_pass)):
-                    confirmed.append((node_ids, purge))
+            if next(iter(services.context.peer_health.writable(node_ids, needs_space=False)), None) == services.node_id:
+                own_partitions.append(partition)
+            else:
                 self.blocked_by.pop(partition, None)
-            except _GcBlocked as blocked:
-                self.blocked_by[partition] = str(blocked)
-            except StorageError as error:
-                self.blocked_by[partition] = str(error)
-                log.error("Tombstone GC failed to raise a partition's watermark", partition=partition, error=str(error))
-            is_due = (
-                services.context.clock.monotonic_s() > began_s + GROUP_S_MAX or partition == topology.partitions - 1
+        purged = 0
+        for start in range(0, len(own_partitions), PARTITIONS_AT_ONCE):
+            purged += await self._purge_group(
+                topology, own_partitions[start : start + PARTITIONS_AT_ONCE], is_full_pass
             )
-            if is_due or len(confirmed) == PARTITIONS_AT_ONCE:
-                if services.topology() is not topology:
-                    self.blocked_by |= {purge.partition: MEMBERSHIP_CHANGING for _, purge in confirmed}
-                    break
-                purged += sum(await asyncio.gather(*starmap(self._purge, confirmed)))
-                confirmed.clear()
-                began_s = services.context.clock.monotonic_s()
         if purged:
             log.info("Purged tombstones", rows=purged)
+
+    async def _purge_group(self, topology: Topology, partitions: list[int], is_full_pass: bool) -> int:
+        """Confirm new GC watermarks for the partitions, and purge those that are not blocked.
+
+        Return the number of rows that this node purged.
+        """
+        replica_ids = topology.replica_ids
+        attempts = (self._try_to_confirm(partition, replica_ids[partition], is_full_pass) for partition in partitions)
+        confirmed = [purge for purge in await asyncio.gather(*attempts) if purge is not None]
+        if self._services.topology() is not topology:  # A new replica has not taken part in the comparison.
+            self.blocked_by |= {purge.partition: MEMBERSHIP_CHANGING for purge in confirmed}
+            return 0
+        return sum(await asyncio.gather(*(self._purge(replica_ids[purge.partition], purge) for purge in confirmed)))
+
+    async def _try_to_confirm(self, partition: int, node_ids: tuple[int, ...], is_full_pass: bool) -> Purge | None:
+        """Return the result of _confirm(). If it fails, record the reason in `blocked_by` and return None."""
+        try:
+            purge = await self._confirm(partition, node_ids, is_full_pass)
+        except _GcBlocked as blocked:
+            self.blocked_by[partition] = str(blocked)
+        except StorageError as error:
+            self.blocked_by[partition] = str(error)
+            log.error("Tombstone GC failed to raise a partition's watermark", partition=partition, error=str(error))
+        else:
+            self.blocked_by.pop(partition, None)
+            return purge
+        return None
 
     def watermark_age_s(self, partition: int) -> float | None:
         """Return the age in seconds of a partition's GC watermark, the point up to which tombstones have been purged.

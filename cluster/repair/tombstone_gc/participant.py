@@ -13,8 +13,11 @@ from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrie
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import StorageError
 
-RECLAIM_DELAY_S = 15.0
-"""The wait before the space of purged rows is returned to the file system. A busy queue reuses most of it by then."""
+RECLAIM_DELAY_S = 20.0
+"""The space of purged rows is returned to the file system once nothing has been purged for this long.
+
+This is longer than the time between two GC passes, so a busy queue reuses the space instead.
+"""
 MEMBERSHIP_CHANGING = "a membership change is in progress"
 PROBE_KEYS = 16
 """The most keys to read to learn whether a partition has anything to purge. One corrupt row must not hide the rest."""

@@ -25,7 +25,6 @@ from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrie
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import REQUEST_TIMEOUT_S_MAX, shortest_purge_after_s
 from kvstore.cluster.replica.barriers import BARRIER_TIMEOUT_S
-from kvstore.cluster.replica.partition_operations import PURGE_KEYS
 from kvstore.server.http.parsing.parameters import TIMEOUT_S_MAX
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.engine import CorruptState
@@ -161,12 +160,13 @@ async def test_tombstone_with_a_fence_is_not_purged() -> None:
     assert has_row(cluster, b"key") == [True] * 3
 
 
-async def test_more_tombstones_than_fit_in_one_transaction_are_all_purged() -> None:
+async def test_more_tombstones_than_fit_in_one_transaction_are_all_purged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.cluster.replica.purging.PURGE_KEYS", 256)
     cluster = await form_cluster()
     ballot = cluster.nodes[0].ballots.next_ballot()
     keys = [b"many-%d" % number for number in range(10_000)]
     in_partition_0 = [key for key in keys if partition_of(cluster, key) == 0]
-    assert len(in_partition_0) > 2 * PURGE_KEYS
+    assert len(in_partition_0) > 2 * 256
     for key in in_partition_0:
         for node_id in range(3):
             await cluster.send(node_id, Accept(key, Record(ballot, ballot, False, None), NONE))
@@ -177,7 +177,7 @@ async def test_more_tombstones_than_fit_in_one_transaction_are_all_purged() -> N
 
 
 async def test_one_purge_continues_after_its_first_list_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.cluster.replica.partition_operations.PURGEABLE_KEYS_MAX", 8)
+    monkeypatch.setattr("kvstore.cluster.replica.purging.PURGEABLE_KEYS_MAX", 8)
     cluster = await form_cluster(1, replicas=1, partitions=1)
     ballot = cluster.nodes[0].ballots.next_ballot()
     for number in range(30):

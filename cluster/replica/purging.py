@@ -1,0 +1,147 @@
+"""Deletes a replica's old tombstones and expired values, after tombstone garbage collection (GC) has allowed it.
+
+A purge is requested for one partition, but the keys of a partition are scattered over all pages of the database. The
+purges that are requested at about the same time therefore run as one group, which deletes its rows in key order. Each
+page is then written once for the group instead of once for each partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from operator import itemgetter
+
+from kvstore.cluster.replica.loading import RecordLoader
+from kvstore.cluster.replica.states import KeyStates
+from kvstore.storage.engine import PURGEABLE_KEYS_MAX, StorageEngine, StorageError
+from kvstore.storage.record import ReplicaState
+
+PURGE_KEYS = 1_024
+"""The number of rows that one transaction deletes. A write that shares the transaction takes about 10 ms longer.
+
+With fewer rows, a purge would not keep up with clients that delete keys in batches.
+"""
+
+
+@dataclass(slots=True, eq=False)
+class _Purge:
+    """The purge of one partition."""
+
+    partition: int
+    watermark: int
+    expired_before_ms: int
+    changed_keys: set[bytes] = field(default_factory=set)
+    """The keys that were written since the purge was requested. Their rows may differ from what the purge has read."""
+    deleted: int = 0
+    error: StorageError | None = None
+    finished: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+_Row = tuple[bytes, int, _Purge]
+"""A row to delete, as its key, its ballot and the purge of its partition."""
+
+
+class Purger:
+    """Runs the purges of one replica, one group at a time."""
+
+    def __init__(
+        self, engine: StorageEngine, states: KeyStates, loader: RecordLoader, raise_watermark: Callable[[int, int], int]
+    ) -> None:
+        """`raise_watermark(partition, ballot)` queues a partition's new GC watermark for the next commit."""
+        self._engine = engine
+        self._states = states
+        self._commits = states.commits
+        self._loader = loader
+        self._raise_watermark = raise_watermark
+        self._purges: dict[int, _Purge] = {}
+        """The purges that are running or waiting for the next group, by partition."""
+        self._group_lock = asyncio.Lock()
+
+    async def purge(self, partition: int, watermark: int, expired_before_ms: int) -> int:
+        """Purge a partition as PartitionOperations.purge describes, and return the number of deleted rows."""
+        if partition in self._purges:
+            return 0
+        purge = self._purges[partition] = _Purge(partition, watermark, expired_before_ms)
+        self._states.purging[partition] = purge.changed_keys
+        try:
+            await asyncio.sleep(0)  # Requests that have arrived together join the same group.
+            async with self._group_lock:
+                if not purge.finished.is_set():
+                    await self._run_group(list(self._purges.values()))
+        finally:
+            self._finish(purge)
+        if purge.error is not None:
+            raise purge.error
+        return purge.deleted
+
+    async def wait(self, partition: int) -> None:
+        """Wait until the partition's current purge has finished, if there is one."""
+        if (purge := self._purges.get(partition)) is not None:
+            await purge.finished.wait()
+
+    def _finish(self, purge: _Purge) -> None:
+        if not purge.finished.is_set():
+            purge.finished.set()
+            del self._purges[purge.partition]
+            del self._states.purging[purge.partition]
+
+    async def _run_group(self, group: list[_Purge]) -> None:
+        # After this wait, earlier writes are visible on disk. Later writes are recorded in `changed_keys`.
+        await self._commits.wait(self._commits.ticket)
+        while group:
+            limit = max(PURGEABLE_KEYS_MAX // len(group), 1)
+            rows = [row for purge in group for row in await self._find_rows(purge, limit)]
+            for purge in group:
+                if purge.error is None:
+                    self._raise_watermark(purge.partition, purge.watermark)
+            await self._commits.wait(self._commits.ticket)  # No row is deleted before its watermark is on disk.
+            deleted_before = [purge.deleted for purge in group]
+            rows.sort(key=itemgetter(0))
+            for start in range(0, len(rows), PURGE_KEYS):
+                await self._delete(rows[start : start + PURGE_KEYS])
+            # Rows that were skipped are found again, so a purge ends when they make up half of the limit.
+            for purge, before in zip(group, deleted_before, strict=True):
+                if purge.deleted - before <= limit // 2:
+                    self._finish(purge)
+            group = [purge for purge in group if not purge.finished.is_set()]
+
+    async def _find_rows(self, purge: _Purge, limit: int) -> list[_Row]:
+        """Return up to `limit` rows that the purge may delete. A read error fails only this purge, not its group."""
+        start, end = self._states.trees.partition_bounds(purge.partition)
+        try:
+            ballots = await self._engine.purgeable(start, end, purge.watermark, purge.expired_before_ms, limit)
+        except StorageError as error:
+            purge.error = error
+            return []
+        return [(key, ballot, purge) for key, ballot in ballots.items()]
+
+    async def _delete(self, rows: Sequence[_Row]) -> None:
+        """Delete those of the rows that are not in use, and wait until the deletion is on disk.
+
+        Until then, the keys are cached as absent. Otherwise a request could load a row that is about to be deleted.
+        """
+        states = self._states
+        cache = states.cache
+        absent_states: dict[_Purge, ReplicaState] = {}
+        placeholders = {}
+        ballots = {}
+        for key, ballot, purge in rows:
+            if key in purge.changed_keys or key in self._loader or key in states.corrupt:
+                continue
+            if (entry := cache.get(key)) is not None:
+                if entry.ticket > self._commits.committed or entry.state.promised > purge.watermark:
+                    continue
+                cache.remove(key)
+            if purge not in absent_states:
+                absent_states[purge] = states.watermarks.apply(key, ReplicaState())
+            placeholders[key] = absent_states[purge]
+            ballots[key] = ballot
+            purge.deleted += 1
+        ticket = states.drop_unfenced(ballots)
+        for entry in cache.add_loaded(placeholders).values():
+            entry.ticket = ticket
+        await self._commits.wait(ticket)
+        for (key, absent), entry in zip(placeholders.items(), cache.get_all(placeholders), strict=True):
+            if entry is not None and entry.state is absent:
+                cache.remove(key)
