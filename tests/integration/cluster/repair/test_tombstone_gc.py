@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from random import Random
 
 import pytest
@@ -27,8 +27,7 @@ from kvstore.cluster.repair.tombstone_gc.safe_watermark import REQUEST_TIMEOUT_S
 from kvstore.cluster.replica.barriers import BARRIER_TIMEOUT_S
 from kvstore.server.http.parsing.parameters import TIMEOUT_S_MAX
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
-from kvstore.storage.engine import CorruptState
-from kvstore.storage.record import Record, ReplicaState
+from kvstore.storage.record import Record
 from tests.integration.cluster.replica_helpers import copy_directory
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
 
@@ -557,18 +556,18 @@ async def test_value_written_during_the_purge_of_its_tombstone_survives() -> Non
     partition = partition_of(cluster, b"key")
     node = cluster.nodes[1]
     watermark = await commit_barrier(cluster, b"key")
-    load = node.engine.load
+    purgeable = node.engine.purgeable
 
-    async def load_with_concurrent_write(keys: Sequence[bytes], **_: bool) -> dict[bytes, ReplicaState | CorruptState]:
-        node.engine.load = load  # type: ignore[method-assign]
-        found = await load(keys)
+    async def purgeable_with_concurrent_write(*arguments: int) -> dict[bytes, int]:
+        node.engine.purgeable = purgeable  # type: ignore[method-assign]
+        found = await purgeable(*arguments)
         assert b"key" in found
         ballot = node.ballots.next_ballot()
         assert isinstance(await cluster.send(1, Accept(b"key", Record(ballot, ballot, False, b"new"), NONE)), Accepted)
         node.replica.states.cache.remove(b"key")  # Simulate an eviction by other reads.
         return found
 
-    node.engine.load = load_with_concurrent_write  # type: ignore[method-assign]
+    node.engine.purgeable = purgeable_with_concurrent_write  # type: ignore[method-assign]
     reply = await cluster.send(1, Purge(partition, watermark))
     assert isinstance(reply, Purged)
     state = node.engine.directory.states[b"key"]
