@@ -15,7 +15,7 @@ from msgspec import Struct
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import slices_of
-from kvstore.storage.ranges import EMPTY_SUMMARY, KeyRange, RangeBlock, key_of
+from kvstore.storage.ranges import EMPTY_SUMMARY, KeyRange, RangeBlock, RangeQuery, key_of
 
 if TYPE_CHECKING:
     from kvstore.cluster.membership.topology import Topology
@@ -93,13 +93,14 @@ def merge_by_digest(blocks: Blocks, quorums: Quorums, keys: KeyRange, last: byte
 
 
 def merge_by_key(
-    blocks: Blocks, topology: Topology, keys: KeyRange, *, is_strong: bool
+    blocks: Blocks, topology: Topology, query: RangeQuery, *, is_strong: bool
 ) -> tuple[MergedBlock, Counter[int]]:
     """Merge blocks that have ballots and rows, as far as all of them reach.
 
     At the strong level, a key has the record that a majority holds, and is undecided if there is none. At the other
     levels it has the newest record. Also return how many keys each node holds in another state than the chosen one.
     """
+    keys = query.keys
     last = keys.first_of(block.last for block in blocks.values())
     covered = keys if last is None else keys.through(last)
     first = next(iter(blocks.values()))
@@ -114,6 +115,8 @@ def merge_by_key(
         ballot = shared_ballot(held, topology.majority, topology.votes_of(key)) if is_strong else _newest(held.values())
         if ballot is not None and ballot < NONE and max(held.values()) > -ballot:
             ballot = None  # A replica has a newer value, which may be a renewal from before the old one expired.
+        elif NONE in held.values() and _may_depend_on_omitted_record(ballot, max(held.values()), query, is_strong):
+            ballot = None
         if ballot is None:
             differing += 1
         else:
@@ -126,6 +129,18 @@ def merge_by_key(
             undecided[key] = max(sizes)
     rows = sorted((row for row in rows if row.key in covered), key=key_of, reverse=keys.reverse)
     return MergedBlock(last, rows, len(rows), undecided, tuple(sorted(blocks)), differing), outvoted
+
+
+def _may_depend_on_omitted_record(chosen: int | None, highest: int, query: RangeQuery, is_strong: bool) -> bool:
+    """Return True if a key needs its own read, given that some replica has reported no record for it.
+
+    That replica may hold a dead record at or below the GC watermark, which blocks leave out. At the strong level, the
+    record may be an expired value that another replica has renewed. At the other levels, it may be a delayed delete
+    that is newer than the chosen value.
+    """
+    if not query.watermarks or highest <= NONE:
+        return False
+    return chosen == NONE and query.dead_until_ms > 0 if is_strong else highest <= max(query.watermarks)
 
 
 def _keys_to_compare(blocks: Blocks, topology: Topology) -> set[bytes]:

@@ -127,7 +127,7 @@ class RangeReader:
         if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
             return failure(needed, fewest_votes, topology.names(sorted(blocks)))
-        merged, outvoted = merge_by_key(blocks, topology, query.keys, is_strong=is_strong)
+        merged, outvoted = merge_by_key(blocks, topology, query, is_strong=is_strong)
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
 

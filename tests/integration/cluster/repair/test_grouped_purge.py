@@ -105,7 +105,7 @@ async def test_anti_entropy_lists_no_rows_because_one_replica_purges_more_slowly
     requests = []
     for request_type in (CompareLeaves, CompareEntries):
         cluster.network.add_rule(
-            Delivery.NORMAL, request_type, on_match=lambda kind=request_type: requests.append(kind)
+            Delivery.DELIVERED, request_type, on_match=lambda kind=request_type: requests.append(kind)
         )
     write = cluster.nodes[1].engine.write
 
@@ -131,6 +131,22 @@ async def test_weak_listing_sees_a_late_delete_below_the_gc_watermark():
         assert isinstance(await cluster.send(node_id, Accept(b"key", Record(late, late, False, None), NONE)), Accepted)
     page = await cluster.nodes[2].page(ListRequest(b"", None, 10, True, Level.WEAK, 2, 5.0))
     assert page.entries == []
+
+
+async def test_strong_listing_sees_the_renewal_of_an_expired_value_below_the_gc_watermark():
+    cluster = await form_cluster(partitions=1)
+    ballots = cluster.nodes[0].ballots
+    old, watermark, new = ballots.next_ballots(3)
+    expiring = Record(old, old, False, b"old", "", ballots.now_ms() + 1_000)
+    for node_id, node in enumerate(cluster.nodes):
+        await asyncio.gather(*(cluster.send(node_id, Accept(key, expiring, NONE)) for key in KEYS))
+        await node.replica.partitions.purge(0, watermark, 0)
+    await cluster.send(2, Accept(KEYS[-1], Record(new, new, False, b"renewed"), NONE))
+    await asyncio.sleep(2)
+    page = await cluster.page(0, b"")
+    cluster.network.cut_off(1)
+    read = await cluster.get(2, KEYS[-1])
+    assert [row.value for row in page.entries] == ([read.record.value] if read.record and read.record.value else [])
 
 
 async def test_disk_space_is_returned_when_purges_pause_or_have_gone_on_for_long(monkeypatch):
