@@ -63,8 +63,15 @@ class Piece(NamedTuple):
 
 async def key_at(fetch: Fetch, keys: KeyRange, offset: int) -> bytes | None:
     """Return the key of the row at position `offset` in the range, or None. This reads only the index of keys."""
-    rows = await fetch(f"SELECT key {_IN_RANGE} {_order(keys)} LIMIT 1 OFFSET ?3", (keys.start, keys.end, offset))
-    return _checked_key(rows[0][0], keys) if rows else None
+    (key,) = await keys_at(fetch, keys, [offset])
+    return key
+
+
+async def keys_at(fetch: Fetch, keys: KeyRange, offsets: Sequence[int]) -> list[bytes | None]:
+    """Return key_at() for each of a few offsets, with a single query."""
+    selects = (f"(SELECT key {_IN_RANGE} {_order(keys)} LIMIT 1 OFFSET ?{3 + at})" for at in range(len(offsets)))
+    (found,) = await fetch(f"SELECT {', '.join(selects)}", (keys.start, keys.end, *offsets))
+    return [None if key is None else _checked_key(key, keys) for key in found]
 
 
 class Fit(NamedTuple):

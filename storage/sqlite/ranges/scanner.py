@@ -5,7 +5,8 @@ Each piece is read at one moment, but different pieces are not. That is enough, 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from kvstore.storage.sqlite.ranges.pieces import (
     Piece,
     fit_to_limits,
     key_at,
+    keys_at,
     read_live_block,
     read_piece,
 )
@@ -24,6 +26,11 @@ from kvstore.storage.sqlite.ranges.summary_cache import SummaryCache
 
 PIECE_ROWS = 4_096
 """The most rows that one query reads. That takes a few milliseconds, so concurrent listings take turns."""
+DECODED_ROWS = 450
+"""A block of live rows is read in parts of this length.
+
+The event loop then decodes one part while SQLite reads the next, and serves other requests between the parts.
+"""
 READ_ROWS_MAX = 32_768
 """A block ends after this many rows have been read from the database. Rows with a cached summary do not count."""
 UNDECIDED_MAX = 64
@@ -144,11 +151,24 @@ async def _read_dense_block(fetch: Fetch, query: RangeQuery) -> RangeBlock | Non
     """Return the block if the next `limit` rows are all live, which saves searching for its end, and otherwise None."""
     if query.limit > min(PIECE_ROWS, query.scan_max):
         return None
-    last = await key_at(fetch, query.keys, query.limit - 1)
-    block = await read_live_block(fetch, query.keys if last is None else query.keys.through(last), query)
-    if block is not None:
-        block.last = last
+    step = DECODED_ROWS if query.wants_rows else query.limit
+    ends = await keys_at(fetch, query.keys, [*range(step - 1, query.limit - 1, step), query.limit - 1])
+    block = RangeBlock(ends[-1])
+    for part in await asyncio.gather(*(read_live_block(fetch, span, query) for span in _split(query.keys, ends))):
+        if part is None:
+            return None
+        block.extend(part)
     return block
+
+
+def _split(keys: KeyRange, ends: Iterable[bytes | None]) -> Iterator[KeyRange]:
+    """Yield the consecutive parts of `keys` that end with the given keys. None stands for the end of the range."""
+    for end in ends:
+        if end is None:
+            yield keys
+            return
+        yield keys.through(end)
+        keys = keys.after(end)
 
 
 def _behind(keys: KeyRange, part: KeyRange) -> KeyRange:

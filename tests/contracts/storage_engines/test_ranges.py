@@ -77,6 +77,7 @@ async def test_blocks_match_the_rules_while_rows_change(database, monkeypatch, d
     monkeypatch.setattr(scanner, "PIECE_ROWS", 16)
     monkeypatch.setattr(scanner, "UNDECIDED_MAX", len(KEYS))
     monkeypatch.setattr(summary_cache, "ROWS_MIN", 4)
+    monkeypatch.setattr(scanner, "DECODED_ROWS", 3)
     if not keeps_nul_bytes:
         monkeypatch.setattr(columns, "concatenates_nul_bytes", lambda: False)
         for name in ("_piece_sql", "_plain_piece_sql", "_live_block_sql"):
