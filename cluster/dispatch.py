@@ -40,7 +40,7 @@ from kvstore.cluster.protocol.repair_messages import (
     RaisePromise,
     RepairPartition,
 )
-from kvstore.cluster.protocol.snapshot_messages import SnapshotRequest
+from kvstore.cluster.protocol.snapshot_messages import ReadSnapshot, ReadSnapshotRange, SnapshotRequest
 from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
 from kvstore.cluster.protocol.trace_messages import FetchSpans
 from kvstore.cluster.protocol.watch_messages import ListExpiringKeys, ReadChangeLog
@@ -49,8 +49,9 @@ Handler = Callable[[Any, int, Respond, int], None]
 """Handles one type of request. The arguments are those of RequestDispatcher.dispatch."""
 
 _SINGLE_KEY_REQUESTS = frozenset({Forward, *get_args(ReplicaRequest)})
-RANGE_READ_KEYS = 20
-"""When client traffic is measured, a read of a key range counts as this many keys, as it costs at least as much."""
+_RANGE_READS = frozenset({ReadRange, ReadSnapshot, ReadSnapshotRange})
+RANGE_READ_KEYS = 50
+"""When client traffic is measured, a page of a listing or a backup counts as this many keys."""
 _TOKEN_READS = DigestRead([TOKENS_KEY]), ReadRecord(TOKENS_KEY, value=True), ReadRecord(TOKENS_KEY, value=False)
 """The reads with which nodes refresh the access tokens. They occur without clients, so they are not client traffic."""
 
@@ -174,7 +175,7 @@ def _client_keys(request: PeerRequest) -> int:
     """Return the number of keys that a request reads or writes for clients. Background work slows down for those."""
     if type(request) is AcceptMany:
         return len(request.accepts)
-    if type(request) is ReadRange:
+    if type(request) in _RANGE_READS:
         return RANGE_READ_KEYS
     if type(request) is DigestRead:
         return 0 if request in _TOKEN_READS else len(request.keys)

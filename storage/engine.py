@@ -7,7 +7,7 @@ about Paxos and writes unconditionally whatever it is given. Its asynchronous me
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -199,6 +199,14 @@ class CommitHitCorruption(CommitFailed):
     """A commit failed because of malformed database pages, and it would fail again after a restart."""
 
 
+Pause = Callable[[], Awaitable[None]]
+"""An async function that a long operation awaits between two steps, so that its caller can limit its speed."""
+
+
+async def no_pause() -> None:
+    """Let a long operation continue at once."""
+
+
 class StorageEngine(Protocol):
     """The durable storage of one node. Each data directory has one engine, which runs one write at a time."""
 
@@ -354,12 +362,14 @@ class StorageEngine(Protocol):
         The page also ends with the hint that reaches `value_bytes_max` bytes of values.
         """
 
-    async def scrub(self, after: int, limit: int) -> ScrubPage:
+    async def scrub(self, after: int, limit: int, pause: Pause = no_pause) -> ScrubPage:
         """Check the next `limit` rows for corruption: verify their checksums and that every index finds them.
 
         Pass 0 as `after` to start, and the previous page's `last` to continue. The final call also checks the weak
         writes that are kept for later delivery or for proposing again. If corruption obscures the order of rows, a row
         may be reported twice.
+
+        The final call may also have to search the whole key index for lost rows. It awaits `pause` between its queries.
         """
 
     async def repair_rows(self, rows: Sequence[int]) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import structlog
 
@@ -18,10 +19,12 @@ from kvstore.storage.engine import CorruptRow, StorageEngine, StorageError
 
 STEP_ROWS = 250
 """The number of rows that the background check for corruption reads in one batch."""
+INDEX_STEP_ROWS = 64
+"""One query of the search for lost rows at the end of a sweep costs about as much as checking this many rows."""
 ROWS_PER_S = 5_000
 """The maximum number of rows that the scrubber checks per second on an idle node. This takes a tenth of a core."""
 BUSY_ROWS_PER_S = 500
-"""The same limit for a node that is busy with client requests. A pass over a million rows then takes 35 minutes."""
+"""The same limit for a node that is busy with client requests. A pass over a million rows then takes 40 minutes."""
 log = structlog.get_logger()
 
 
@@ -65,11 +68,14 @@ class Scrubber:
         """Check every row for corruption once."""
         last: int | None = 0
         while last is not None:
-            page = await self._engine.scrub(last, STEP_ROWS)
+            page = await self._engine.scrub(last, STEP_ROWS, partial(self._pause, INDEX_STEP_ROWS))
             self.rows += page.checked
             if page.corrupt:
                 await self._on_corrupt(page.corrupt)
             last = page.last
             if last is not None:
-                rows_per_s = ROWS_PER_S - self._traffic.load() * (ROWS_PER_S - BUSY_ROWS_PER_S)
-                await asyncio.sleep(STEP_ROWS / rows_per_s)
+                await self._pause(STEP_ROWS)
+
+    async def _pause(self, rows: int) -> None:
+        """Sleep for as long as the rate limit requires after checking this many rows."""
+        await asyncio.sleep(rows / (ROWS_PER_S - self._traffic.load() * (ROWS_PER_S - BUSY_ROWS_PER_S)))

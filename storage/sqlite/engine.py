@@ -24,6 +24,7 @@ from kvstore.storage.engine import (
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
     HintPage,
+    Pause,
     RepairFailed,
     RetryableWriteError,
     RowPage,
@@ -32,6 +33,7 @@ from kvstore.storage.engine import (
     ScrubPage,
     StorageBatch,
     StorageError,
+    no_pause,
 )
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
@@ -332,7 +334,7 @@ class SqliteEngine:
         """Return the next page of stored hints (writes kept for unreachable replicas), in order of arrival."""
         return await self._usable_reader().hints(after, limit, value_bytes_max)
 
-    async def scrub(self, after: int, limit: int) -> ScrubPage:
+    async def scrub(self, after: int, limit: int, pause: Pause = no_pause) -> ScrubPage:
         """Check the next rows for corruption.
 
         Journalled writes are flushed to the table at the start of each pass. They are also flushed when corruption is
@@ -340,10 +342,10 @@ class SqliteEngine:
         """
         if after == 0:
             await self.flush_journal()
-        page = await scrub_step(self._usable_reader().fetch_uncached, after, limit)
+        page = await scrub_step(self._usable_reader().fetch_uncached, after, limit, pause)
         if page.corrupt:
             await self.flush_journal()
-            page = await scrub_step(self._usable_reader().fetch_uncached, after, limit)
+            page = await scrub_step(self._usable_reader().fetch_uncached, after, limit, pause)
         return page
 
     async def repair_rows(self, rows: Sequence[int]) -> None:

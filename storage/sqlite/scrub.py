@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from kvstore.storage.engine import CorruptRow, CorruptState, RepairFailed, ScrubPage, StorageError
+from kvstore.storage.engine import CorruptRow, CorruptState, Pause, RepairFailed, ScrubPage, StorageError, no_pause
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption
@@ -76,7 +76,7 @@ class _CheckedRow(NamedTuple):
         return None
 
 
-async def scrub_step(fetch: Fetch, after: int, limit: int) -> ScrubPage:
+async def scrub_step(fetch: Fetch, after: int, limit: int, pause: Pause = no_pause) -> ScrubPage:
     """Check up to `limit` rows after the rowid `after` for corruption, as described in StorageEngine.scrub."""
     corrupt: list[CorruptRow] = []
     checked = 0
@@ -87,7 +87,7 @@ async def scrub_step(fetch: Fetch, after: int, limit: int) -> ScrubPage:
         corrupt += step.corrupt
         checked += step.checked
         if step.last is None:
-            corrupt += await _find_lost_rows(fetch)
+            corrupt += await _find_lost_rows(fetch, pause)
             others = await _check_displaced_writes_and_hints(fetch)
             return ScrubPage(checked + others.checked, corrupt + others.corrupt, None)
         last = step.last
@@ -206,7 +206,7 @@ async def _key_in_index(fetch: Fetch, number: int) -> bytes | None:
     return rows[0][0] if rows and isinstance(rows[0][0], bytes) else None
 
 
-async def _find_lost_rows(fetch: Fetch) -> list[CorruptRow]:
+async def _find_lost_rows(fetch: Fetch, pause: Pause) -> list[CorruptRow]:
     """Find the keys whose index entry points to a row that does not exist in the table."""
     corrupt: list[CorruptRow] = []
     after = b""
@@ -225,6 +225,7 @@ async def _find_lost_rows(fetch: Fetch) -> list[CorruptRow]:
         if len(rows) < KEYS_PER_STEP or not isinstance(rows[-1][0], bytes) or rows[-1][0] <= after:
             break
         after = rows[-1][0]
+        await pause()
     return corrupt
 
 

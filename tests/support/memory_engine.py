@@ -24,6 +24,7 @@ from kvstore.storage.engine import (
     DataDirectoryLocked,
     HintPage,
     OutOfDiskSpace,
+    Pause,
     RowPage,
     RowSummary,
     ScanEntry,
@@ -31,6 +32,7 @@ from kvstore.storage.engine import (
     ScrubPage,
     StorageBatch,
     StorageError,
+    no_pause,
 )
 from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import hash_of
@@ -315,7 +317,7 @@ class MemoryEngine:
             size += len(found[number].record.value or b"")
         return HintPage(found, complete=True, corrupt=corrupt)
 
-    async def scrub(self, after: int, limit: int) -> ScrubPage:
+    async def scrub(self, after: int, limit: int, pause: Pause = no_pause) -> ScrubPage:
         self._check_usable()
         keys = {self.directory.number_of(key): key for key in self.directory.states}
         rows = sorted(number for number in keys if number > after)

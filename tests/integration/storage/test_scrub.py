@@ -573,3 +573,17 @@ async def test_any_flipped_bit_in_rows_or_indexes_is_found_or_harmless(
     reported = {finding.key for finding in findings}
     assert wrong <= reported or None in reported
     await engine.close()
+
+
+async def test_search_for_lost_rows_pauses_between_its_queries(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.storage.sqlite.scrub.KEYS_PER_STEP", 7)
+    pauses = 0
+
+    async def pause() -> None:
+        nonlocal pauses
+        pauses += 1
+
+    engine = await open_engine(database.parent)
+    page = await engine.scrub(0, 2 * KEY_COUNT, pause)
+    await engine.close()
+    assert (page.last, pauses) == (None, len(STATES) // 7)
