@@ -34,6 +34,7 @@ async def test_background_work_slows_down_with_client_traffic(
         await asyncio.sleep(0.6)
         step = node.throttle.begin_step()
     now_s = asyncio.get_running_loop().time
+    node.throttle.share = 1  # No other node moves rows.
     await node.throttle.end_step(step, step.rows)
     moved_s = now_s()
     checked = node.state_loss.scrubber.rows

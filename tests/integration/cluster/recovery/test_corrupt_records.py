@@ -125,7 +125,7 @@ async def test_row_with_a_corrupt_key_triggers_recovery_of_the_whole_node() -> N
     node.engine.corrupt_row(b"corrupt", "its checksum is wrong")
     row = node.engine.directory.number_of(b"corrupt")
 
-    async def scrub(after: int, limit: int) -> object:
+    async def scrub(*_: object) -> object:
         return ScrubPage(1, [CorruptRow(row, None, "its key is corrupt")] if b"corrupt" in states else [], None)
 
     node.engine.scrub = scrub  # type: ignore[method-assign, assignment]
@@ -140,7 +140,7 @@ async def test_node_with_unreadable_pages_stops_serving_until_its_directory_is_r
     cluster = await filled_cluster()
     node = cluster.nodes[2]
 
-    async def scrub(after: int, limit: int) -> object:
+    async def scrub(*_: object) -> object:
         return ScrubPage(1, [CorruptRow(-1, None, "a page can't be read")], None)
 
     node.engine.scrub = scrub  # type: ignore[method-assign, assignment]
