@@ -10,7 +10,6 @@ import contextlib
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 
@@ -35,7 +34,7 @@ from kvstore.storage.engine import (
     StorageError,
     no_pause,
 )
-from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
+from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
@@ -43,9 +42,9 @@ from kvstore.storage.sqlite.journals.flusher import JournalFlusher, jitter_of
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
-from kvstore.storage.sqlite.ranges.pieces import key_at
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
+from kvstore.storage.sqlite.ranges.summary_updates import SummaryUpdate
 from kvstore.storage.sqlite.reader import SqliteReader
 from kvstore.storage.sqlite.scrub import scrub_step
 from kvstore.storage.sqlite.statements import batch_statements
@@ -92,7 +91,11 @@ class SqliteEngine:
         self._journal = StateJournal({}, 0, JournalSlots())
         self._flusher = self._create_flusher()
         self._ranges = RangeScanner()
-        self._preparer = SummaryPreparer(partial(SqliteEngine.read_range, self), self._has_more_rows)
+        self._preparer = SummaryPreparer(
+            self._ranges,
+            partial(SqliteEngine.read_range, self),
+            lambda *query: self._usable_reader().fetch_step(*query),
+        )
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""
         self._write_turn = asyncio.Lock()
@@ -166,10 +169,16 @@ class SqliteEngine:
     async def _transact(self, batch: StorageBatch) -> None:
         """Commit a batch in the writer thread. The caller must ensure that no other transaction is in progress."""
         plan = self._journal.plan(batch, self.commit_sequence + 1)
-        commit = partial(self._writer.commit, batch_statements(batch, plan, self._writer.shard), batch, plan)
+        statements = batch_statements(batch, plan, self._writer.shard)
+        update = SummaryUpdate(self._ranges.cache, plan.flushed, plan.direct)
+
+        def commit() -> int:
+            update.read_old_rows(self._writer.fetch)
+            return self._writer.commit(statements, batch, plan)
+
         self._in_flight = asyncio.get_running_loop().create_future()
         assert self._thread is not None
-        await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan))
+        await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan, update))
 
     async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
         """Return the committed state of each key, from the journal of recent writes if it is there, or else from the
@@ -267,9 +276,6 @@ class SqliteEngine:
         self._preparer.slices = slices
         self._ranges.cache.clear()
 
-    async def _has_more_rows(self, keys: KeyRange, count: int) -> bool:
-        return await key_at(self._usable_reader().fetch_step, keys, count) is not None
-
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """Return all overwritten weak writes that are stored for proposing again, by (key, version)."""
         return await self._usable_reader().displaced_writes()
@@ -338,10 +344,11 @@ class SqliteEngine:
         """Check the next rows for corruption.
 
         Journalled writes are flushed to the table at the start of each pass. They are also flushed when corruption is
-        found, because one of them may replace the corrupt row.
+        found, because one of them may replace the corrupt row. Each pass also checks some cached summaries.
         """
         if after == 0:
             await self.flush_journal()
+            await self._preparer.refresh_updated()
         page = await scrub_step(self._usable_reader().fetch_uncached, after, limit, pause)
         if page.corrupt:
             await self.flush_journal()
@@ -414,7 +421,9 @@ class SqliteEngine:
             raise StorageError(f"The data directory {self._directory.path} is not open. Nothing was read or written.")
         return self._reader
 
-    def _on_commit_finished(self, batch: StorageBatch, plan: CommitPlan, outcome: int | BaseException) -> None:
+    def _on_commit_finished(
+        self, batch: StorageBatch, plan: CommitPlan, update: SummaryUpdate, outcome: int | BaseException
+    ) -> None:
         self._record_failure(outcome)
         in_flight = self._in_flight
         self._in_flight = None
@@ -423,8 +432,8 @@ class SqliteEngine:
         if isinstance(outcome, int):
             self.commit_sequence = outcome
             self.metadata.update(batch.metadata)
-            self._ranges.cache.invalidate(key for key, _ in chain(plan.flushed, plan.direct))
-            self._ranges.cache.invalidate(batch.drop, are_purged=True)
+            update.finish()
+            self._ranges.cache.note_purged(batch.drop)
             self._journal.on_committed(plan)
             if self._closing is None:
                 self._preparer.note(batch.states)

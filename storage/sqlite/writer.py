@@ -42,7 +42,7 @@ from kvstore.storage.sqlite.journals.state_journal import CommitPlan
 from kvstore.storage.sqlite.migration import has_column, has_legacy_indexes, migrate_indexes
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.reserve import DiskReserve
-from kvstore.storage.sqlite.rows import decode_text
+from kvstore.storage.sqlite.rows import SqlRow, decode_text
 from kvstore.storage.sqlite.schema import Statement
 from kvstore.storage.sqlite.scrub import repair_rows
 from kvstore.storage.sqlite.startup import (
@@ -138,6 +138,10 @@ class SqliteWriter:
             raise
         except BaseException as failure:
             raise self._fail(failure) from failure
+
+    def fetch(self, sql: str, parameters: Sequence[object]) -> list[SqlRow]:
+        """Run a query between two transactions, and return its rows. Raises sqlite3.Error or CommitFailed."""
+        return self._usable_connection().execute(sql, parameters).fetchall()
 
     def compact(self, remaining: range | None, limit: int) -> range:
         """Move the next `limit` rows to the end of the table, as described in StorageEngine.compact."""

@@ -2,6 +2,6 @@
 
 Start with scanner.py, which walks through a range piece by piece. pieces.py has the SQL that reads one piece,
 columns.py concatenates its columns, and live_rows.py decodes and verifies its rows. summary_cache.py remembers the
-summaries of pieces that have not changed, and preparation.py fills that cache after a mass deletion. storage/ranges.py
-defines the results.
+summaries of pieces, summary_updates.py keeps them valid under writes, and preparation.py fills that cache when many
+keys are deleted or given a TTL. storage/ranges.py defines the results.
 """

@@ -27,6 +27,11 @@ from kvstore.storage.sqlite.rows import SqlRow, format_key
 Fetch = Callable[[str, tuple[Any, ...]], Awaitable[list[SqlRow]]]
 """Runs a query with positional parameters and returns all its rows. Raises StorageError."""
 
+HAS_VALUE = f"typeof(value) = 'blob' AND content_type <> x'{INTENT_TYPE.encode().hex()}'"
+"""The SQL condition for a row with an ordinary value, which may have expired. It does not load the value."""
+IS_TOMBSTONE = "value_checksum = 0 AND typeof(value) = 'null'"
+"""The SQL condition for a tombstone, or for a row that has only a Paxos promise."""
+
 _DEAD = 0
 _LIVE = 1
 _UNDECIDED = 2
@@ -59,6 +64,12 @@ class Piece(NamedTuple):
     def is_dead(self) -> bool:
         """True if the piece has neither live nor undecided records."""
         return not any(live or undecided for _, _, live, undecided in self.block.summaries.values())
+
+    @property
+    def is_permanent(self) -> bool:
+        """True if every row of the piece is a value without a TTL."""
+        live_rows = sum(live for _, _, live, _ in self.block.summaries.values())
+        return live_rows == self.block.scanned and self.first_expiry_ms == UNLIMITED
 
 
 async def key_at(fetch: Fetch, keys: KeyRange, offset: int) -> bytes | None:
@@ -106,12 +117,27 @@ async def fit_to_limits(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Fit:
     return Fit(_checked_key(found[0], keys), _checked_key(found[count - 1], keys) if is_full else None, count, total)
 
 
-async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece:
-    """Read all rows in `keys` as the query describes, ignoring its limits. Raises StorageError for a corrupt row."""
-    piece = None if query.wants_rows else await read_plain_piece(fetch, keys, query)
+async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery, expects_permanent: bool = False) -> Piece:
+    """Read all rows in `keys` as the query describes, ignoring its limits. Raises StorageError for a corrupt row.
+
+    `expects_permanent` says that the rows are probably all values without a TTL, for which there is a faster query.
+    """
+    piece = await _read_permanent_piece(fetch, keys, query) if expects_permanent else None
+    if piece is None and not query.wants_rows:
+        piece = await read_plain_piece(fetch, keys, query)
     if piece is None:
         piece = _piece_of(await fetch(_piece_sql(*_shape_of(query)), _parameters(keys, query)), keys, query)
     return piece
+
+
+async def _read_permanent_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece | None:
+    """Read only the summary of a piece. Return None unless every row is a value without a TTL."""
+    if query.wants_rows or query.wants_ballots or query.wants_fenced_keys:
+        return None
+    groups = await fetch(_permanent_piece_sql(query.slices), (keys.start, keys.end))
+    if not groups or sum(group[2] for group in groups) != groups[0][0]:
+        return None
+    return _piece_of([group[1:] for group in groups], keys, query)
 
 
 async def read_plain_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece | None:
@@ -194,11 +220,9 @@ def _conditions(wants_fenced_keys: bool) -> tuple[str, str]:
     the read of its key finds the corruption.
     """
     unfenced = " AND fences IS NULL" if wants_fenced_keys else ""
-    has_value = f"typeof(value) = 'blob' AND content_type <> x'{INTENT_TYPE.encode().hex()}'"
-    is_tombstone = "value_checksum = 0 AND typeof(value) = 'null'"
     return (
-        f"({has_value} AND (expires_at_ms = 0 OR expires_at_ms > ?4){unfenced})",
-        f"(({is_tombstone} OR expires_at_ms BETWEEN 1 AND ?3 AND {has_value}){unfenced})",
+        f"({HAS_VALUE} AND (expires_at_ms = 0 OR expires_at_ms > ?4){unfenced})",
+        f"(({IS_TOMBSTONE} OR expires_at_ms BETWEEN 1 AND ?3 AND {HAS_VALUE}){unfenced})",
     )
 
 
@@ -211,6 +235,14 @@ def _summary_columns(slices: int, compared: str) -> list[str]:
             for inner, outer in DIGEST_PRIMES
         ),
     ]
+
+
+@cache
+def _permanent_piece_sql(slices: int) -> str:
+    """Return a query with the number of all rows, followed by the columns of _piece_sql() for values without a TTL."""
+    results = [f"(SELECT count(*) {_IN_RANGE})", *_summary_columns(slices, ""), "count(*)", *["NULL"] * 7]
+    rows = f"{_IN_RANGE} AND expires_at_ms = 0 AND {HAS_VALUE}"
+    return f"SELECT {', '.join(results)} {rows} {'' if slices == 1 else 'GROUP BY slice'}"
 
 
 @cache

@@ -2,6 +2,9 @@
 
 Without a cached summary, the first listing behind a million dead keys would have to read all of them, which takes more
 than a second. The work done here is at most a fixed multiple of the number of such writes.
+
+A load of scattered keys with a TTL is summarized while it is still small. summary_updates.py then keeps the summaries
+valid as the load goes on, and this module splits those that have grown too long.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ from dataclasses import dataclass
 from kvstore.storage.engine import StorageError
 from kvstore.storage.ranges import END_OF_KEYS, UNLIMITED, KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import ReplicaState
+from kvstore.storage.sqlite.ranges.pieces import Fetch, key_at
+from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 
 KEYS_MIN = 4_096
 """Fewer deleted or expiring keys than this are cheap enough to read when a listing meets them."""
@@ -23,6 +28,12 @@ QUIET_S = 0.2
 """Scattered keys are summarized once no further key has been deleted or given a TTL for this long."""
 ROWS_PER_KEY = 2
 """The most rows that are read for each key that was deleted or given a TTL."""
+GROWTH_FACTOR = 1.25
+"""While scattered writes go on, their range is summarized again each time their number has grown by this factor."""
+GROWN_ROWS_MAX = 32_768
+"""A summary that writes have grown to this many rows is split. A listing that ends inside it must read its rows."""
+REFRESHES_MAX = 16
+"""The number of updated summaries that are read again in each pass of the scrub. That takes less time than the pass."""
 
 
 @dataclass(slots=True)
@@ -47,17 +58,18 @@ class SummaryPreparer:
     """Follows the committed writes, and caches the summaries of ranges that may have filled with dead keys."""
 
     def __init__(
-        self,
-        read_range: Callable[[RangeQuery], Awaitable[RangeBlock]],
-        has_more_rows: Callable[[KeyRange, int], Awaitable[bool]],
+        self, scanner: RangeScanner, read_range: Callable[[RangeQuery, int | None], Awaitable[RangeBlock]], fetch: Fetch
     ) -> None:
-        """`has_more_rows(keys, count)` says whether the table has more than `count` rows in a range."""
+        """`read_range` is the engine's method of that name, which reads through `scanner`."""
+        self._scanner = scanner
         self._read_range = read_range
-        self._has_more_rows = has_more_rows
+        self._fetch = fetch
         self.slices = 1
         """The number of slices that the summaries need."""
         self._recent = _Writes()
         self._since_quiet = _Writes()
+        self._next_scattered_count = 0.0
+        """The number of writes since the last pause at which their whole range is summarized next."""
         self._task: asyncio.Task[None] | None = None
 
     def note(self, states: Mapping[bytes, ReplicaState]) -> None:
@@ -72,6 +84,12 @@ class SummaryPreparer:
                 writes.add(len(keys), min(keys), max(keys))
             if self._task is None and self._since_quiet.count >= KEYS_MIN:
                 self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def refresh_updated(self) -> None:
+        """Read the summaries again that have been updated for longest, so that none hides a lost row for ever."""
+        for interval in self._scanner.cache.updated()[:REFRESHES_MAX]:
+            with suppress(StorageError):  # The summary is gone, so a listing will meet the same error and report it.
+                await self._scanner.refresh(self._fetch, interval)
 
     def stop(self) -> None:
         """Cancel the work in progress, because the engine is closing."""
@@ -88,16 +106,33 @@ class SummaryPreparer:
                     if await self._summarize(self._since_quiet, stops_for_writes=True):
                         self._since_quiet = self._recent
                         self._recent = _Writes()
+                        self._next_scattered_count = 0
                 elif self._recent.count >= STEP_KEYS:
-                    writes, self._recent = self._recent, _Writes()
-                    if not await self._has_more_rows(writes.keys, ROWS_PER_KEY * writes.count):
-                        await self._summarize(writes)
+                    await self._summarize_during_writes()
         self._task = None
 
-    async def _summarize(self, writes: _Writes, *, stops_for_writes: bool = False) -> bool:
+    async def _summarize_during_writes(self) -> None:
+        """Summarize the range of the latest writes, or of all writes since the last pause, if they mostly fill it."""
+        recent, self._recent = self._recent, _Writes()
+        if await self._fills_its_range(recent):
+            await self._summarize(recent)
+        elif self._since_quiet.count >= self._next_scattered_count:
+            self._next_scattered_count = GROWTH_FACTOR * self._since_quiet.count
+            if await self._fills_its_range(self._since_quiet):
+                await self._summarize(self._since_quiet, flushes_journal=False)
+        for interval in self._scanner.cache.updated():
+            if interval.piece is not None and interval.piece.block.scanned >= GROWN_ROWS_MAX:
+                await self._scanner.refresh(self._fetch, interval)
+
+    async def _fills_its_range(self, writes: _Writes) -> bool:
+        return await key_at(self._fetch, writes.keys, ROWS_PER_KEY * writes.count) is None
+
+    async def _summarize(
+        self, writes: _Writes, *, stops_for_writes: bool = False, flushes_journal: bool = True
+    ) -> bool:
         """Read a range as if all its TTLs had run out. The summaries then become usable when they really have.
 
-        With `stops_for_writes`, give up and return False if the writes resume, because they would outdate the result.
+        With `stops_for_writes`, give up and return False if the writes resume, so that the reads do not slow them.
         """
         keys = writes.keys
         rows_left = ROWS_PER_KEY * writes.count
@@ -107,7 +142,7 @@ class SummaryPreparer:
             query = RangeQuery(
                 keys, 0, 0, rows_left, slices=self.slices, dead_until_ms=UNLIMITED, live_after_ms=UNLIMITED
             )
-            block = await self._read_range(query)
+            block = await self._read_range(query, None if flushes_journal else 0)
             if block.last is None:
                 break
             rows_left -= block.scanned

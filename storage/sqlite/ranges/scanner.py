@@ -22,7 +22,7 @@ from kvstore.storage.sqlite.ranges.pieces import (
     read_live_block,
     read_piece,
 )
-from kvstore.storage.sqlite.ranges.summary_cache import SummaryCache
+from kvstore.storage.sqlite.ranges.summary_cache import Interval, SummaryCache
 
 PIECE_ROWS = 4_096
 """The most rows that one query reads. That takes a few milliseconds, so concurrent listings take turns."""
@@ -42,6 +42,8 @@ class RangeScanner:
 
     def __init__(self) -> None:
         self.cache = SummaryCache()
+        self._expects_permanent = False
+        """True if the last piece that was counted had only values without a TTL. The next one is probably alike."""
 
     async def read(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         """Return the block for a query. Raises StorageError."""
@@ -86,6 +88,23 @@ class RangeScanner:
         overlay(block, records, query)
         block.last = block.last or last
         return block
+
+    async def refresh(self, fetch: Fetch, interval: Interval) -> None:
+        """Replace an updated summary with summaries that are read from the table. Raises StorageError."""
+        if interval not in self.cache.between(interval.start, interval.start):
+            return
+        self.cache.remove(interval)
+        query = RangeQuery(
+            KeyRange(interval.start, interval.end),
+            slices=interval.slices,
+            dead_until_ms=interval.dead_until_ms,
+            live_after_ms=interval.dead_until_ms,
+            watermarks=interval.watermarks,
+        )
+        for _ in range(2):  # A piece is not cached if it is written while it is read. The second pass reads only those.
+            keys = query.keys
+            while (last := (await self.read(fetch, replace(query, keys=keys))).last) is not None:
+                keys = keys.after(last)
 
     async def _next_span(self, fetch: Fetch, keys: KeyRange, query: RangeQuery) -> tuple[KeyRange, Piece | None]:
         """Return the first part of `keys` with its cached piece, or else a part of at most PIECE_ROWS rows with None.
@@ -133,14 +152,20 @@ class RangeScanner:
             return keys.within(keys.start, interval.start), None
         span = keys.within(interval.start, interval.end)
         piece = interval.piece_for(query) if (span.start, span.end) == (interval.start, interval.end) else None
-        return span, piece if piece is not None and (not query.limit or piece.is_dead) else None
+        if piece is None or (query.limit and not piece.is_dead):
+            return span, None
+        interval.writes_since_use = 0
+        return span, piece
 
     async def _summarize(self, fetch: Fetch, span: KeyRange, query: RangeQuery) -> Piece:
         """Read a piece without its rows, and cache it if possible."""
         interval = self.cache.reserve(span, query) if _is_cacheable(query) else None
+        expects_permanent = self._expects_permanent and not query.limit
         piece = None
         try:
-            piece = await read_piece(fetch, span, replace(query, wants_rows=False))
+            piece = await read_piece(fetch, span, replace(query, wants_rows=False), expects_permanent)
+            if not query.limit:
+                self._expects_permanent = piece.is_permanent
         finally:
             if interval is not None:
                 self.cache.store(interval, piece, reverse=span.reverse)

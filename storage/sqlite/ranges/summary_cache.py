@@ -1,7 +1,8 @@
 """Remembers the summaries of pieces of the key space, so that counting or skipping them again needs no query.
 
 A consumer of a queue asks again and again for the first key behind the same tombstones. With this cache, only the
-pieces that have changed since its last request are read from the database.
+pieces that are new since its last request are read from the database. When a row in a cached piece is written,
+summary_updates.py either updates the summary or removes it.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.sqlite.ranges.pieces import Piece
@@ -22,6 +24,12 @@ SUMMARIES_MAX = 65_536
 """The cache is emptied when it holds this many summaries. That bounds its memory at about 40 MB, and is enough for 250
 million keys, or for 4 million where each of 64 partitions needs its own summary.
 """
+UPDATED_FRACTION_MAX = 0.25
+"""A summary with live rows is removed once this fraction of its rows has been written since it was last used.
+
+Updating a summary costs more for each row than reading it again, so further updates would not pay for themselves.
+"""
+_first_update_of = attrgetter("first_update")
 
 
 @dataclass(slots=True, eq=False)
@@ -32,7 +40,14 @@ class Interval:
     end: bytes
     slices: int
     watermarks: tuple[int, ...]
+    dead_until_ms: int
+    """The summary counts the values that expire at or before this Unix time as dead, and all others as live."""
     piece: Piece | None = None
+    first_update: int = 0
+    """The sequence number of the first update since the summary was read from the table, or 0 if there was none."""
+    writes_since_use: int = 0
+    has_purged_rows: bool = False
+    """True if the summary still covers rows that have been purged from the table."""
     is_read: asyncio.Event = field(default_factory=asyncio.Event)
 
     def piece_for(self, query: RangeQuery) -> Piece | None:
@@ -42,35 +57,52 @@ class Interval:
             return None
         if self.watermarks != query.watermarks and piece.oldest_dead <= max((0, *query.watermarks, *self.watermarks)):
             return None
-        return piece if piece.first_expiry_ms > query.live_after_ms or piece.is_dead else None
+        is_unexpired = piece.first_expiry_ms == UNLIMITED or piece.first_expiry_ms > query.live_after_ms
+        return piece if is_unexpired or piece.is_dead else None
+
+    def is_worth_updating(self, writes: int) -> bool:
+        """Return True if the summary should be updated for this many written rows, instead of being removed."""
+        if self.piece is None or self.has_purged_rows:
+            return False
+        return self.piece.is_dead or self.writes_since_use + writes <= UPDATED_FRACTION_MAX * self.piece.block.scanned
 
 
 class SummaryCache:
-    """A sorted list of disjoint key ranges with their summaries. A change to any row in a range removes that range."""
+    """A sorted list of disjoint key ranges with their summaries."""
 
     def __init__(self) -> None:
         self._starts: list[bytes] = []
         self._intervals: list[Interval] = []
         self._summaries = 0
+        self._updates = 0
 
     def first_in(self, keys: KeyRange) -> Interval | None:
         """Return the first cached range that overlaps `keys`, in the direction of `keys`."""
         overlapping = self._overlapping(keys)
         return self._intervals[overlapping[-1 if keys.reverse else 0]] if overlapping else None
 
+    def between(self, first_key: bytes, last_key: bytes) -> list[Interval]:
+        """Return the cached ranges that overlap the keys from `first_key` through `last_key`, in key order."""
+        overlapping = self._overlapping(KeyRange(first_key, last_key + b"\0"))
+        return self._intervals[overlapping.start : overlapping.stop]
+
     def reserve(self, keys: KeyRange, query: RangeQuery) -> Interval | None:
         """Start to watch a range for changes, before it is read. The caller must pass the result to store().
 
-        Return None if the range overlaps another one, which stays in the cache.
+        Return None if the range overlaps another one, which stays in the cache. A range that has been updated gives way
+        instead, because it may have grown large, or may have mixed dead and live rows.
         """
         if self._summaries >= SUMMARIES_MAX:
             self.clear()
+        for position in reversed(self._overlapping(keys)):
+            if self._intervals[position].first_update:
+                self._remove(position)
         if overlapping := self._overlapping(keys):
             other = self._intervals[overlapping.start]
             if (other.start, other.end) != (keys.start, keys.end) or other.piece is None:
                 return None
             self._remove(overlapping.start)
-        interval = Interval(keys.start, keys.end, query.slices, query.watermarks)
+        interval = Interval(keys.start, keys.end, query.slices, query.watermarks, query.dead_until_ms)
         self._starts.insert(overlapping.start, keys.start)
         self._intervals.insert(overlapping.start, interval)
         self._summaries += query.slices
@@ -116,22 +148,42 @@ class SummaryCache:
         last_expiry_ms = max(piece.last_expiry_ms for piece in pieces)
         lower.piece = Piece(block, first_key, last_key, UNLIMITED, last_expiry_ms, oldest_dead)
         lower.end = upper.end
+        lower.dead_until_ms = max(lower.dead_until_ms, upper.dead_until_ms)
+        lower.first_update = lower.first_update or upper.first_update
+        lower.has_purged_rows |= upper.has_purged_rows
         self._remove(position + 1)
         return True
 
-    def invalidate(self, keys: Iterable[bytes], *, are_purged: bool = False) -> None:
-        """Remove the ranges that contain any of the keys, whose rows have changed.
+    def note_purged(self, keys: Iterable[bytes]) -> None:
+        """Remove the ranges that contain any of the keys, whose rows have been deleted from the table.
 
-        A range of dead rows stays if its rows are only purged. Its digest still names deletions that this replica has
-        accepted, and it keeps matching the digests of the other replicas while each purges at its own pace.
+        A range of dead rows stays. Its digest still names deletions that this replica has accepted, and it keeps
+        matching the digests of the other replicas while each purges at its own pace.
         """
         starts = self._starts
         intervals = self._intervals
         for key in keys if intervals else ():
             if (following := bisect_right(starts, key)) and key < intervals[following - 1].end:
-                piece = intervals[following - 1].piece
-                if not (are_purged and piece is not None and piece.is_dead):
+                interval = intervals[following - 1]
+                if interval.has_purged_rows or (interval.piece is not None and interval.piece.is_dead):
+                    interval.has_purged_rows = True
+                else:
                     self._remove(following - 1)
+
+    def update(self, interval: Interval, piece: Piece, writes: int) -> None:
+        """Replace the summary of a cached range after `writes` of its rows have been written."""
+        self._updates += 1
+        interval.piece = piece
+        interval.first_update = interval.first_update or self._updates
+        interval.writes_since_use += writes
+
+    def updated(self) -> list[Interval]:
+        """Return the ranges whose summaries have been updated since they were read, the earliest update first."""
+        return sorted(filter(_first_update_of, self._intervals), key=_first_update_of)
+
+    def remove(self, interval: Interval) -> None:
+        """Remove a range that is in the cache."""
+        self._remove(bisect_left(self._starts, interval.start))
 
     def clear(self) -> None:
         """Remove all ranges."""

@@ -1,8 +1,10 @@
 """SQLite computes the blocks of key ranges that the rules in storage/ranges.py specify."""
 
+import asyncio
 import random
 import sqlite3
 from contextlib import closing
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +13,7 @@ from kvstore.storage.engine import ScanEntry, StorageBatch, StorageError
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeBlock, RangeQuery, block_of, overlay, with_ballots
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
-from kvstore.storage.sqlite.ranges import columns, pieces, scanner, summary_cache
+from kvstore.storage.sqlite.ranges import columns, pieces, preparation, scanner, summary_cache
 
 ALL_KEYS = KeyRange(b"", END_OF_KEYS)
 KEYS = [b"\0lock/%d" % n for n in range(5)] + [f"k/{n:03}{'é' * (n % 3)}".encode() for n in range(150)]
@@ -101,6 +103,82 @@ async def test_blocks_match_the_rules_while_rows_change(database, monkeypatch, d
         assert comparable(await database.read_range(query)) == comparable(expected_block(records, query)), query
 
 
+def count_rows_read(monkeypatch):
+    """Return a list that receives the number of rows of each piece that is read from the table."""
+    rows_read = []
+
+    async def counting(*arguments):
+        piece = await pieces.read_piece(*arguments)
+        rows_read.append(piece.block.scanned)
+        return piece
+
+    monkeypatch.setattr(scanner, "read_piece", counting)
+    return rows_read
+
+
+@pytest.mark.parametrize(("slices", "now_ms"), [(1, 0), (5, 20), (1, 30)])
+async def test_cached_summaries_stay_correct_under_scattered_writes(database, monkeypatch, slices, now_ms):
+    monkeypatch.setattr(scanner, "PIECE_ROWS", 32)
+    monkeypatch.setattr(summary_cache, "ROWS_MIN", 4)
+    rng = random.Random(now_ms)
+
+    def ordinary_record():
+        record = random_record(rng, 0.3)
+        return record and replace(record, content_type="")
+
+    records = {key: ordinary_record() for key in KEYS[::2] + KEYS[1::4]}
+    await write(database, records)
+    query = RangeQuery(ALL_KEYS, slices=slices, dead_until_ms=now_ms, live_after_ms=now_ms)
+    rows_read = count_rows_read(monkeypatch)
+    for _ in range(40):
+        assert comparable(await database.read_range(query)) == comparable(expected_block(records, query))
+        changed = {key: ordinary_record() for key in rng.sample(KEYS, rng.choice([2, 9]))}
+        await write(database, changed)
+        records |= changed
+    assert sum(rows_read) < 10 * len(KEYS)  # Without updates, each count would read most rows again.
+
+
+@pytest.mark.parametrize("slices", [1, 5])
+async def test_count_notices_each_other_kind_of_row_among_values_without_a_ttl(database, monkeypatch, slices):
+    monkeypatch.setattr(scanner, "PIECE_ROWS", 8)
+    records = {key: Record(9, 9, False, b"value") for key in KEYS}
+    others = [None, Record(9, 9, False, None), Record(9, 9, False, b"", INTENT_TYPE), Record(9, 9, False, b"", "", 10)]
+    records |= dict(zip(KEYS[30::30], [*others, Record(9, 9, False, b"", "", 30)], strict=True))
+    await write(database, records)
+    query = RangeQuery(ALL_KEYS, slices=slices, dead_until_ms=20, live_after_ms=20)
+    assert comparable(await database.read_range(query)) == comparable(expected_block(records, query))
+
+
+async def test_scrub_replaces_an_updated_summary_that_hides_a_lost_row(database, tmp_path):
+    await write(database, {key: Record(1, 1, False, b"value") for key in KEYS})
+    await database.read_range(RangeQuery(ALL_KEYS))
+    await write(database, {KEYS[0]: Record(2, 2, False, b"new")})
+    with closing(sqlite3.connect(next(tmp_path.glob("*.db")), isolation_level=None)) as other:
+        other.execute("DELETE FROM records WHERE key = ?", (KEYS[-1],))
+    await database.scrub(0, 1)
+    assert (await database.read_range(RangeQuery(ALL_KEYS))).summaries[0][2] == len(KEYS) - 1
+
+
+async def test_summaries_of_a_load_with_a_ttl_are_ready_and_short_when_it_ends(database, monkeypatch):
+    for name, number in {"KEYS_MIN": 64, "STEP_KEYS": 64, "GROWN_ROWS_MAX": 256}.items():
+        monkeypatch.setattr(preparation, name, number)
+    monkeypatch.setattr(scanner, "PIECE_ROWS", 64)
+    monkeypatch.setattr(summary_cache, "ROWS_MIN", 1)
+    monkeypatch.setattr(summary_cache, "JOINED_ROWS_MAX", 64)
+    preparer = database._preparer
+    monkeypatch.setattr(preparer, "_run", partial(asyncio.sleep, 0))  # The test takes the steps, and never pauses.
+    for first in range(0, 2_000, 100):
+        keys = [b"k/%04d" % (number * 1_237 % 2_000) for number in range(first, first + 100)]
+        await write(database, dict.fromkeys(keys, Record(first + 1, first + 1, False, b"value", "", 10)))
+        await database.flush_journal()
+        await preparer._summarize_during_writes()
+    await write(database, {b"k/1500": Record(9_000, 9_000, False, b"live")})
+    rows_read = count_rows_read(monkeypatch)
+    block = await database.read_range(RangeQuery(ALL_KEYS, 1, wants_rows=True, dead_until_ms=10, live_after_ms=10))
+    assert ([row.key for row in block.rows], block.scanned) == ([b"k/1500"], 1_501)
+    assert sum(rows_read) < 400
+
+
 async def test_overlay_gives_the_block_of_the_replaced_records():
     rng = random.Random(1)
     for _ in range(50):
@@ -117,14 +195,7 @@ async def test_listing_does_not_read_the_rows_of_a_mass_deletion(database, monke
     await write(database, {b"k/last": Record(1, 1, False, b"value")})
     await write(database, {b"k/%05d" % n: Record(n + 1, n + 1, False, value, "", expires_at_ms) for n in range(9_000)})
     await database._preparer._task
-    rows_read = []
-
-    async def counting(*arguments):
-        piece = await pieces.read_piece(*arguments)
-        rows_read.append(piece.block.scanned)
-        return piece
-
-    monkeypatch.setattr(scanner, "read_piece", counting)
+    rows_read = count_rows_read(monkeypatch)
     block = await database.read_range(RangeQuery(ALL_KEYS, 1, wants_rows=True, dead_until_ms=10, live_after_ms=10))
     assert [row.key for row in block.rows] == [b"k/last"]
     assert block.scanned == 9_001
