@@ -127,10 +127,15 @@ class Coordinator:
             indexes = [index for index in indexes if index not in rejections]
             if rejections:
                 call_safely(on_outcomes, list(rejections.items()))
-        if first.level is Level.STRONG:
-            self.submit(batch, indexes)
-        else:
+        if first.level is not Level.STRONG:
             self._weak_writer.submit(batch, indexes, first.level)
+        elif first.is_sole_writer and all(map(self._is_writable_replica, requests)):
+            self._primary.submit(batch, indexes)
+        else:
+            self.submit(batch, indexes)
+
+    def _is_writable_replica(self, request: WriteRequest) -> bool:
+        return self._own_id in self._context.peer_health.writable(self._topology().replicas_of(request.key))
 
     def _check_request(self, request: WriteRequest) -> NoDiskSpace | ReplicasUnavailable | None:
         return self.check_writable(request.needed, needs_disk_space=request.value is not None)

@@ -101,6 +101,10 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
     """
     request_id: RequestId | None = None
     """Identifies a strong write across retries, so that it is applied at most once (protocol/retries.py)."""
+    is_sole_writer: bool = False
+    """True if no other node is expected to write the key. A coordinator that is a replica of the key then proposes the
+    write itself, instead of forwarding it to the key's primary. If the expectation is wrong, the write is still safe.
+    """
 
     def expires_at_ms(self, now_ms: int) -> int:
         """Return the value's expiry time in Unix milliseconds if the write starts at `now_ms`, or 0 for no expiry."""

@@ -3,6 +3,10 @@
 The node writes an idempotency record before it runs such a request, and adds the response to the record afterwards. A
 retry gets the recorded response. If the node crashes in between, a retry does not run the request again, and the
 outcome stays unknown.
+
+The node normally stores the response before it sends it. A bulk load is the exception: while several batches with
+generated idempotency keys run at once, their responses are sent first and stored in groups. A client that has received
+such a response never sends its key again, and a crash would leave the running batches with unknown outcomes anyway.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import zlib
+from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 from typing import Any
@@ -43,6 +48,8 @@ POLL_INTERVAL_S = 0.05
 """How often a retry reads the idempotency record while the first attempt is still running."""
 FINISH_RETRY_S = 0.25
 """The pause between two attempts to store the response in the idempotency record."""
+GROUP_INTERVAL_S = 0.05
+"""During a bulk load, the responses of all batches that end within this interval are stored together."""
 _RETRYABLE_STATUSES = (401, 503, 507)
 """A response with one of these statuses is not recorded, so that a retry runs the request again."""
 
@@ -74,6 +81,8 @@ class _ResponseRecord(Struct, array_like=True):
 
 def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
     """Wrap a handler so that it runs at most once for each Idempotency-Key, and retries get the first response."""
+    bulk_runs: set[_IdempotentRun] = set()
+    """The batches with generated idempotency keys that are in progress."""
 
     async def serve_once(context: RequestContext) -> Response:
         if not has_key(context) or context.request.method in ("GET", "HEAD"):
@@ -85,7 +94,12 @@ def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
             return await run.replay()
         if context.request.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
             await context.service.budget.reserve_key(context, run.key)
-        return await run.claim() or await run.run_and_record(serve)
+            if context.params.idempotency == "auto":
+                bulk_runs.add(run)
+        try:
+            return await run.claim() or await run.run_and_record(serve, lambda: run in bulk_runs and len(bulk_runs) > 1)
+        finally:
+            bulk_runs.discard(run)
 
     return serve_once
 
@@ -118,6 +132,8 @@ class _IdempotentRun:
         run_id = secrets.token_bytes(8) + b"".join(self._node_ids("self"))
         self._running = _ResponseRecord(fingerprints.legacy, run_id, versioned_fingerprint=fingerprints.versioned)
         self._quorum_options = Level.STRONG, context.service.view.topology.majority, context.params.timeout_s
+        self._is_sole_writer = context.params.idempotency == "auto"
+        """True while this seems to be the only attempt. Only a retry has the same generated key."""
 
     async def replay(self) -> Response:
         """Return the response that is stored for the request's idempotency key, without writing anything.
@@ -153,6 +169,7 @@ class _IdempotentRun:
         context = self._context
         running = self._running
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
+            self._is_sole_writer = False
             down_nodes = self._node_ids("down")
             entry = (await self._read())[0] or running
             if (response := self._response_in(entry)) is not None:
@@ -180,8 +197,11 @@ class _IdempotentRun:
         self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
         return None
 
-    async def run_and_record(self, serve: Handler) -> Response:
-        """Run the handler and record its response. If a retry may succeed, delete the idempotency record instead."""
+    async def run_and_record(self, serve: Handler, is_bulk_load: Callable[[], bool]) -> Response:
+        """Run the handler and record its response. If a retry may succeed, delete the idempotency record instead.
+
+        If `is_bulk_load()` is true when the handler has succeeded, return before the response is recorded.
+        """
         has_timed_out = False
         try:
             response = await serve(self._context)
@@ -199,13 +219,19 @@ class _IdempotentRun:
             headers=response.headers,
             compressed_body=zlib.compress(response.body, 1),
         )
+        if response.status == 200 and is_bulk_load():
+            now_s = asyncio.get_running_loop().time()
+            self._finish(entry, self._claimed, delay_s=GROUP_INTERVAL_S - now_s % GROUP_INTERVAL_S)
+            return response
         finishing = self._finish(
             None if has_timed_out or response.status in _RETRYABLE_STATUSES else entry, self._claimed
         )
         await asyncio.wait([finishing], timeout=self._context.params.timeout_s)
         return response
 
-    def _finish(self, entry: _ResponseRecord | None, condition: requests.Condition | None) -> asyncio.Task[None]:
+    def _finish(
+        self, entry: _ResponseRecord | None, condition: requests.Condition | None, delay_s: float = 0.0
+    ) -> asyncio.Task[None]:
         """Start a task that replaces the "in progress" idempotency record with `entry`, or deletes it if None.
 
         A retry of the request cannot learn the outcome until this write succeeds. The task therefore keeps trying until
@@ -213,6 +239,8 @@ class _IdempotentRun:
         """
 
         async def write_until_done(condition: requests.Condition | None) -> None:
+            if delay_s:
+                await asyncio.sleep(delay_s)
             now_s = asyncio.get_running_loop().time
             until_s = now_s() + OUTCOME_RETENTION_MS / 1000
             while condition is None or not isinstance(await self._write(entry, condition), requests.WriteOk):
@@ -244,6 +272,12 @@ class _IdempotentRun:
         value = None if entry is None else msgpack.encode(entry)
         content_type = "" if entry is None else TXN_RECORD_TYPE
         write = requests.WriteRequest(
-            self.key, value, content_type, *self._quorum_options, condition, OUTCOME_RETENTION_MS
+            self.key,
+            value,
+            content_type,
+            *self._quorum_options,
+            condition,
+            OUTCOME_RETENTION_MS,
+            is_sole_writer=self._is_sole_writer,
         )
         return await await_outcome(self._backend.begin_write, write)
