@@ -127,6 +127,11 @@ class PreparedBallots:
             return None
         return PreparedBallot(entry[0], record)
 
+    def discard_all(self, keys: Iterable[bytes]) -> None:
+        """Discard the ballots that were promised in advance for these keys, if there are any."""
+        for key in self._ballots.keys() & keys:
+            del self._ballots[key]
+
     def clear(self) -> None:
         """Discard all ballots that were promised in advance. This is required whenever a key's replicas change."""
         self._ballots.clear()

@@ -6,6 +6,7 @@ one proposal per key at a time, because two concurrent proposals would use the s
 
 Writes that start in the same event loop iteration share their messages (see rounds.py). Each takes one of these paths:
 
+    plain puts of a bulk job, and no other writer ...... an accept round under a fresh ballot
     a ballot is prepared and the change applies ........ an accept round
     no ballot is prepared, and the change is a plain put:
         no other writer is seen (contention.py) ........ an accept round under a fresh ballot
@@ -54,6 +55,7 @@ from kvstore.cluster.protocol.messages import Accept, Change, ChangeOutcome, Pre
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
 from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 KEY_FROM_THE_FUTURE = "the timestamp in the request's idempotency key is ahead of this node's clock"
@@ -180,6 +182,17 @@ class Primary:
 
     def _propose(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
         """Start writes that have the same replicas, each with as few Paxos round trips as is safe."""
+        available = vote_counter(writes, topology)(alive)
+        if available < topology.n:
+            self.contention.note_other_proposer()
+        bulk_writes, others = self._rules.split_bulk_puts(self._startable(writes))
+        if bulk_writes:
+            self._propose_bulk(bulk_writes, alive, topology)
+        if others:
+            self._propose_each(others, alive, available, topology)
+
+    def _propose_each(self, writes: list[PendingWrite], alive: list[int], available: int, topology: Topology) -> None:
+        """Choose the shortest safe path for each write. `available` is the number of votes that `alive` can give."""
         accepts: list[Accept] = []
         accept_writes: list[PendingWrite] = []
         unprepared_accepts: list[Accept] = []
@@ -191,12 +204,9 @@ class Primary:
         # Each write gets two ballots: one to propose under, and a higher one for the next write of its key.
         ballots = iter(self.context.ballots.next_ballots(2 * len(writes)))
         expired_up_to = self.prepared.expired_up_to()
-        available = vote_counter(writes, topology)(alive)
-        if available < topology.n:
-            self.contention.note_other_proposer()
         take_prepared = self.prepared.take
         may_skip_prepare = self._rules.may_skip_prepare
-        for write, ballot, next_ballot in zip(self._startable(writes), ballots, ballots, strict=False):
+        for write, ballot, next_ballot in zip(writes, ballots, ballots, strict=True):
             key = write.key
             if available < write.batch.needed:
                 self.finish(write, ReplicasUnavailable(write.batch.needed, available, topology.names(alive)))
@@ -232,6 +242,20 @@ class Primary:
         self.send_accepts(unprepared_accepts, unprepared_writes, alive, topology)
         self._send_prepares(prepares, prepare_writes, alive, topology, compares=False)
         self._send_prepares(comparing_prepares, comparing_writes, alive, topology, compares=True)
+
+    def _propose_bulk(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
+        """Send the accepts of a bulk job's puts under fresh ballots, and prepare no ballots for their next writes.
+
+        Most of these keys are not written again soon. Fresh ballots also keep the tombstones of a prefix delete
+        together in the replicas' index of purgeable rows, which is ordered by time.
+        """
+        ballots = self.context.ballots.next_ballots(len(writes))
+        accepts = [
+            accept_after_promises(write.key, write.change, ballot, NONE)  # type: ignore[arg-type]
+            for write, ballot in zip(writes, ballots, strict=True)
+        ]
+        self.prepared.discard_all([write.key for write in writes])
+        self.send_accepts(accepts, writes, alive, topology)
 
     def _send_prepares(
         self,

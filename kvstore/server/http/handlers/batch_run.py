@@ -53,9 +53,11 @@ IN_FLIGHT_MAX = 128
 This many operations are enough to share network messages and disk commits efficiently, but too few to starve other
 requests.
 """
-DELETES_PER_BLOCK = 256
-"""How many deletes of a prefix delete may start in one event loop iteration. They take a few milliseconds on each node.
-Two such blocks are in flight, so that the nodes can process one while they wait for their disks to store the other.
+DELETES_PER_BLOCK_MIN = 256
+BLOCKS_PER_DELETE = 4
+"""A page of a prefix delete starts in this many blocks, unless they would have fewer than DELETES_PER_BLOCK_MIN keys.
+
+Two blocks are in flight, so that the nodes can process one while they wait for their disks to store the other.
 """
 IN_FLIGHT_BYTES_MAX = BUDGET_BYTES // 2
 """The limit on the total size of the old and new values of a batch's operations in flight. An operation that exceeds
@@ -140,8 +142,8 @@ class BatchRun:
         """Delete distinct keys that are known to be valid, and return the results of only those deletes that failed."""
         params = self._params
         level, needed, timeout_s = params.level, params.writes_needed, params.timeout_s
-        self._starts_max = DELETES_PER_BLOCK
-        self._in_flight_max = 2 * DELETES_PER_BLOCK
+        self._starts_max = max(DELETES_PER_BLOCK_MIN, -(-len(keys) // BLOCKS_PER_DELETE))
+        self._in_flight_max = 2 * self._starts_max
         self._reports_versions = False
         failures = []
         if (access := self._service.access) is not None:

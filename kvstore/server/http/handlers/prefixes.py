@@ -32,6 +32,12 @@ DELETED_BYTES_MAX = 64 << 20
 """The limit on the total size of the values that a prefix delete removes per page. Replicas load each value to delete
 it, which takes time.
 """
+PAGE_KEYS_MAX = 8_192
+PAGE_S = 0.3
+PAGE_TIMEOUT_FRACTION = 0.1
+"""Larger pages cost less per key, but delay other requests for longer. The pages of a request therefore grow from
+LIST_LIMIT_MAX keys until one takes PAGE_S, or this fraction of the timeout, or has PAGE_KEYS_MAX keys.
+"""
 _Page = tuple[dict[bytes, int], bytes | None]
 """The keys of one page with the sizes of their values, and the key after which the next page starts."""
 
@@ -74,6 +80,7 @@ class _PrefixScan:
     def __init__(self, context: RequestContext) -> None:
         self._context = context
         self._after: bytes | None = context.params.after.encode()
+        self._page_keys = LIST_LIMIT_MAX
 
     async def pages(self, bytes_max: int | None = None) -> AsyncGenerator[dict[bytes, int], None]:
         """Yield the keys page by page, each with the size of its value.
@@ -88,7 +95,9 @@ class _PrefixScan:
         while self._after is not None and not params.limit and self._has_time():
             reading = context.service.tasks.spawn(self._read_ahead(self._after, bytes_max), "list the keys of a prefix")
             try:
+                began_s = asyncio.get_running_loop().time()
                 yield sizes
+                self._resize_pages(len(sizes), asyncio.get_running_loop().time() - began_s)
                 if not self._has_time():
                     return
                 context.has_waited = True  # a scan of several pages is slow without the node being overloaded
@@ -100,6 +109,12 @@ class _PrefixScan:
             context.reauthenticate()
             sizes, self._after = page
         yield sizes
+
+    def _resize_pages(self, keys: int, took_s: float) -> None:
+        """Choose the size of later pages, given that the caller needed `took_s` for a page of this many keys."""
+        target_s = min(PAGE_S, PAGE_TIMEOUT_FRACTION * self._context.params.timeout_s)
+        fitting = int(keys * target_s / took_s) if took_s else keys
+        self._page_keys = max(LIST_LIMIT_MAX, min(fitting, PAGE_KEYS_MAX))
 
     def _has_time(self) -> bool:
         context = self._context
@@ -114,7 +129,7 @@ class _PrefixScan:
 
     async def _read(self, after: bytes, bytes_max: int | None) -> _Page:
         context = self._context
-        page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else LIST_LIMIT_MAX
+        page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else self._page_keys
         page = await readable_page(context, after, context.params.limit or page_keys, "deleted")
         sizes = {row.key: row.size for row in page.entries}
         if bytes_max is not None and sum(sizes.values()) > bytes_max:

@@ -7,7 +7,9 @@ from random import Random
 
 import pytest
 
+from kvstore.cluster.coordination.writing import fast_path_rules
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
+from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.outgoing import OnReply
@@ -50,7 +52,7 @@ from tests.support.in_process_cluster import (
     Node,
     form_cluster,
 )
-from tests.support.message_recorder import record_requests
+from tests.support.message_recorder import batched_accepts, record_requests
 
 COUNT = 12
 
@@ -93,6 +95,38 @@ async def test_each_batch_of_prepared_keys_takes_one_message_per_replica() -> No
         assert not [request for _, request in recorded if isinstance(request, Prepare | PrepareMany)]
         assert len({outcome.version for outcome in outcomes.values() if isinstance(outcome, WriteOk)}) == COUNT
         assert all(cluster.values_on_disk(key).count(value) >= 2 for key in keys)
+
+
+async def test_bulk_puts_use_fresh_ballots_and_prepare_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, keys = await with_prepared_keys()
+    monkeypatch.setattr(fast_path_rules, "BULK_WRITES_MIN", COUNT)
+    await asyncio.sleep(QUIET_PERIOD_S + 1)
+    promised = max(cluster.nodes[0].replica.peek(key).promised for key in keys)
+    recorded = record_requests(cluster)
+    outcomes = await put_batch(cluster, keys, b"bulk")
+    assert [type(request) for _, request in recorded] == [AcceptMany] * 2
+    assert {accept.next_ballot for accept in batched_accepts(recorded)} == {NONE}
+    assert all(outcome.version > promised for outcome in outcomes.values())
+
+    # The ballots that were prepared before the bulk job are outdated, so a conditional write must prepare again.
+    recorded.clear()
+    condition = Condition(ConditionKind.IF_VERSION, outcomes[0].version)
+    conditional = start_batch(cluster, keys[:1], b"next", condition=condition)
+    await asyncio.sleep(1)
+    assert isinstance(conditional[0], WriteOk)
+    assert isinstance(recorded[0][1], PrepareMany)
+
+
+async def test_bulk_puts_prepare_first_while_another_node_sends_weak_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, keys = await with_new_keys()
+    monkeypatch.setattr(fast_path_rules, "BULK_WRITES_MIN", 2)
+    await asyncio.sleep(QUIET_PERIOD_S + 1)
+    await cluster.nodes[1].write(WriteRequest(keys[0], b"weak", "", Level.WEAK, 3, 5.0))
+    recorded = record_requests(cluster)
+    await put_batch(cluster, keys, b"bulk")
+    prepares = [request for _, request in recorded if isinstance(request, PrepareMany)]
+    assert keys[0] in {prepare.key for prepare in prepares[0].prepares}
+    assert NONE not in {accept.next_ballot for accept in batched_accepts(recorded)}
 
 
 # -- New keys share a prepare round ------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import patch
 
+import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
@@ -69,3 +70,28 @@ async def test_partial_prefix_delete_is_replayed_and_asks_for_a_new_idempotency_
     again = await node.request("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
     assert (again.json, first.json["deleted"]) == (first.json, 1)
     assert first.json["detail"].endswith("use a new key.")
+
+
+@pytest.mark.parametrize(("query", "sent_first"), [("?idempotency=auto", 1), ("", 0)])
+async def test_only_a_bulk_load_responds_before_the_response_is_stored(
+    node: HttpNode, query: str, sent_first: int
+) -> None:
+    """Of two concurrent batches with generated keys, the first to end does not wait for its record."""
+
+    async def post(name: str):
+        batch = {"operations": [{"op": "put", "key": name, "value": "v"}]}
+        return await node.request("POST", "/v1/batch" + query, json=batch, headers={"Idempotency-Key": name})
+
+    backend = node.backend
+    backend.hold_outcomes()
+    posts = [asyncio.create_task(post(name)) for name in "ab"]
+    for _ in ("create the records", "write the keys"):
+        await wait_until(lambda: len(backend.held_outcomes) == 2)
+        backend.release_outcomes()
+        backend.hold_outcomes()
+    await wait_until(lambda: len(backend.held_outcomes) == 2 and sum(task.done() for task in posts) >= sent_first)
+    assert sum(task.done() for task in posts) == sent_first
+    backend.release_outcomes()
+
+    for name, first in zip("ab", await asyncio.gather(*posts), strict=True):
+        assert (await post(name)).json == first.json

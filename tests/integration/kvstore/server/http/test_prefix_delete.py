@@ -17,7 +17,7 @@ async def small_pages(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Store the keys, and make a prefix delete work on ten of them at a time, in blocks of three."""
     await post_batch(node, *({"op": "put", "key": key, "value": "v"} for key in [*KEYS, "q"]))
     monkeypatch.setattr(prefixes, "DELETED_BYTES_MAX", 10)
-    monkeypatch.setattr(batch_run, "DELETES_PER_BLOCK", 3)
+    monkeypatch.setattr(batch_run, "DELETES_PER_BLOCK_MIN", 3)
 
 
 async def remaining_keys(node: HttpNode) -> list[str]:
