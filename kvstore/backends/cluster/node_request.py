@@ -66,10 +66,11 @@ class Request(Struct, frozen=True):
     """The event loop time at which the caller began to wait for the lock. It determines the position in the lock's
     queue.
     """
-    lowest_key: bytes | None = None
-    """The first key of a transaction in sort order, which decides the node that the transaction is sent to.
+    routing_key: bytes | None = None
+    """For a request with several keys, the key to whose primary the request is sent.
 
-    That node is the key's primary, which also stores the transaction's commit status.
+    A transaction uses its lowest key, whose primary also stores the transaction's commit status. A batch uses its first
+    key, which spreads the work of coordinating a bulk load over the nodes.
     """
     is_open_ended: bool = False
     """Whether the node works on the request for up to half of its timeout, and then says where to continue."""

@@ -262,7 +262,8 @@ class HttpStore:
 
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = operation_bodies.batch_body(operations)
-        request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads))
+        first_key = operations[0].key.encode() if operations and not any(reads) else None
+        request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
         return await self._send_non_atomic(

@@ -45,7 +45,7 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options
     body = _encode(TxnBody(tuple(map(_comparison_json, compare)), operations))
     only_reads = all(isinstance(step, Get) for step in steps)
     lowest_key = min([part.key for part in (*compare, *steps)], default="").encode()
-    return Request("POST", paths.TXN, query_of(options), JSON, body, only_reads, lowest_key=lowest_key)
+    return Request("POST", paths.TXN, query_of(options), JSON, body, only_reads, routing_key=lowest_key)
 
 
 def batch_body(operations: Sequence[TxnStep]) -> bytes:

@@ -119,8 +119,8 @@ class NodePool:
         """Return the request's key and whether to send it to the key's primary, or None if any node will do."""
         if self._router is None:
             return None
-        if request.lowest_key is not None:
-            return self._router.route_to_primary(request.lowest_key)
+        if request.routing_key is not None:
+            return self._router.route_to_primary(request.routing_key)
         waits = may_wait and request.wait_s > 0
         return self._router.route_of(request.method, request.path, request.query, request.headers, waits=waits)
 

@@ -6,11 +6,12 @@
   key.
 - A request that waits for a lock is not routed. The primary keeps the lock's queue, and a client that waits at another
   node keeps its position if the primary fails.
-- Listings and batches are not routed. A listing involves all nodes anyway. A node forwards the operations of a batch
-  together, so splitting the batch in the client would gain nothing.
+- A batch of writes goes to the primary of its first key, so that all nodes share the work of coordinating a bulk load.
+  A node forwards the operations of a batch together, so splitting the batch in the client would gain nothing.
+- Listings and other batches are not routed. A listing involves all nodes anyway.
 
-The destination is derived from the method, path, query and headers. The keys of a transaction are in its body, so the
-caller supplies the lowest key (Request.lowest_key), and the transaction goes to that key's primary.
+The destination is derived from the method, path, query and headers. The keys of a transaction or a batch are in its
+body, so the caller supplies one of them (Request.routing_key), and the request goes to that key's primary.
 """
 
 from __future__ import annotations
