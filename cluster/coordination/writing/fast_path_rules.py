@@ -79,7 +79,7 @@ class FastPathRules:
         others: list[PendingWrite] = []
         was_last_proposer = self._contention.was_last_proposer
         for write, own in zip(writes, map(self._prepared.own_state, map(_key_of, writes)), strict=True):
-            record = own and own.record
+            record = None if own is None else own.record
             is_bulk = (
                 len(write.batch.changes) >= BULK_WRITES_MIN
                 and is_plain_put(write.change)

@@ -120,13 +120,19 @@ async def test_routed_read_goes_to_a_replica_and_returns_the_written_value(clust
             assert found.receipt.coordinator in _replica_names(cluster5, key)
 
 
-async def test_transaction_and_batch_go_to_the_primary_of_one_of_their_keys(cluster3: ClusterHarness) -> None:
+async def test_transaction_goes_to_the_primary_of_its_lowest_key(cluster3: ClusterHarness) -> None:
     async with routed_client(cluster3.endpoints) as client:
         before = forwarded_writes(cluster3)
         for number in range(12):
             await client.txn([kvstore.Put(f"txn/{number}", "a"), kvstore.Get(f"txn/{number}")])
-            await client.batch([kvstore.Put(f"batch/{number}", "a")])
     assert forwarded_writes(cluster3) == before
+
+
+async def test_batch_of_writes_goes_to_the_primary_of_its_first_key(cluster3: ClusterHarness) -> None:
+    async with routed_client(cluster3.endpoints) as client:
+        for key in (f"batch/{number}" for number in range(12)):
+            written, _ = await client.batch([kvstore.Put(key, "a"), kvstore.Delete("batch/other")])
+            assert written.receipt.coordinator == _replica_names(cluster3, key)[0]
 
 
 def _replica_names(cluster: ClusterHarness, key: str) -> list[str]:
