@@ -15,7 +15,7 @@ from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.endpoint import StoreEndpoint
-from kvstore.tools.copy.pairs import KeyPair, Pages, merge_listings
+from kvstore.tools.copy.pairs import KeyPair, PageBoundaries, Pages, merge_listings
 from kvstore.tools.copy.report import CopyReport, Differences
 
 CONCURRENT_BATCHES = 3
@@ -37,13 +37,13 @@ class KeyListing(Protocol):
         ...
 
 
-async def walk(source: KeyListing, target: KeyListing, phase: str, report: CopyReport) -> AsyncIterator[list[KeyPair]]:
+async def walk(source: Pages, target: Pages, phase: str, report: CopyReport) -> AsyncIterator[list[KeyPair]]:
     """Yield the state of every key in both the source and the target of a copy, in chunks.
 
     Progress is reported under the label `phase`.
     """
     done = 0
-    async for pairs in merge_listings(source.pages(), target.pages()):
+    async for pairs in merge_listings(source, target):
         yield pairs
         done += sum(pair.wanted is not None for pair in pairs)
         report.advance(phase, done)
@@ -52,7 +52,7 @@ async def walk(source: KeyListing, target: KeyListing, phase: str, report: CopyR
 
 async def check(source: KeyListing, target: KeyListing, report: CopyReport) -> None:
     """Compare the source with the target and record the differences in the report. Nothing is written."""
-    async for pairs in walk(source, target, "checking", report):
+    async for pairs in walk(source.pages(), target.pages(), "checking", report):
         report.different.add(pairs)
     report.checked = report.keys or 0
 
@@ -80,6 +80,8 @@ class Copier:
         self.report = report
         self._recorded_equal_keys = False
         """Whether the checkpoint file already lists the keys that were equal in source and target from the start."""
+        self._boundaries: list[str] = []
+        """Keys that the previous pass saw about one page apart, with which the target is listed faster."""
 
     async def run(self) -> None:
         """Copy the keys that differ between source and target, and then compare all keys again.
@@ -131,7 +133,9 @@ class Copier:
         report = self.report
         kept = Differences()
         report.checked = 0
-        async for pairs in walk(self._source, self.target, phase, report):
+        boundaries = PageBoundaries()
+        async for pairs in walk(self._source.pages(), self.target.pages(self._boundaries), phase, report):
+            boundaries.add(pairs)
             report.checked += sum(pair.wanted is not None for pair in pairs)
             if not self._recorded_equal_keys:
                 self._checkpoint.record(pair.wanted for pair in pairs if pair.wanted and not pair.difference)
@@ -144,6 +148,7 @@ class Copier:
                 if pair.difference and pair.key not in target_only and pair.key not in report.refused
             ]
         report.kept = kept
+        self._boundaries = boundaries.keys
         self._recorded_equal_keys = True
 
     async def write(self, pairs: Sequence[KeyPair]) -> None:

@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import islice, pairwise
 from math import inf
 from time import monotonic
 from typing import TypeVar
@@ -19,7 +21,8 @@ from typing import TypeVar
 from kvstore import errors
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
 from kvstore.backends.halving import send_halving_if_too_large
-from kvstore.backends.store import BatchResults, CallOptions, Store
+from kvstore.backends.local_store import LocalStore
+from kvstore.backends.store import BatchResults, CallOptions, ListOptions, Store
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
@@ -44,8 +47,12 @@ EXPIRING_MAX = 200
 An engine such as etcd may have to create a lease for each such key. That takes time, which would make the keys in a
 large batch expire late.
 """
+CONCURRENT_SECTIONS = 3
+"""How many sections of a listing are fetched at once. etcd then prepares one page while the copy decodes another."""
 is_probe = re.compile(re.escape(PROBE_PREFIX) + "[0-9a-f]{16}$").search
 T = TypeVar("T")
+_SectionPage = tuple[list[KeyState], ListOptions, str | None]
+"""The keys of a page, the section of the listing that it belongs to, and the `after` argument for the next page."""
 
 
 class StoreEndpoint:
@@ -113,26 +120,39 @@ class StoreEndpoint:
             if after is None:
                 return total
 
-    async def pages(self) -> Pages:
-        """Yield all keys and their values in pages. The next page is fetched while the caller processes the current
-        one.
+    async def pages(self, boundaries: Sequence[str] = ()) -> Pages:
+        """Yield all keys and their values in pages, and fetch the next pages while the caller processes one.
+
+        `boundaries` are sorted keys about one page apart. They split the listing into sections that can be fetched
+        concurrently. They are ignored for a cluster, whose listing is fast and whose nodes may be too old for ranges.
         """
-        next_page = asyncio.ensure_future(self._page(None))
-        is_last = False
+        edges = ["", *(boundaries if isinstance(self.store, LocalStore) else ()), ""]
+        sections = (ListOptions(start, end) for start, end in pairwise(edges))
+        fetching = deque(self._fetch(section, None) for section in islice(sections, CONCURRENT_SECTIONS))
         try:
-            while not is_last:
-                items, after = await next_page
-                if not (is_last := after is None):
-                    next_page = asyncio.ensure_future(self._page(after))
+            while fetching:
+                items, section, after = await fetching.popleft()
+                if after is not None:
+                    fetching.appendleft(self._fetch(section, after))
+                elif (following := next(sections, None)) is not None:
+                    fetching.append(self._fetch(following, None))
                 if items:
                     yield items
         finally:
-            next_page.cancel()
+            for task in fetching:
+                if not task.cancel() and not task.cancelled():
+                    task.exception()  # Retrieve the exception, so that asyncio does not log it.
 
-    async def _page(self, after: str | None) -> tuple[list[KeyState], str | None]:
-        fetch = partial(self.store.page, self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True)
-        page = await self._retry(fetch)
-        return [_item(entry) for entry in page.entries if not is_probe(entry.key)], page.next
+    def _fetch(self, section: ListOptions, after: str | None) -> asyncio.Task[_SectionPage]:
+        return asyncio.ensure_future(self._page(section, after))
+
+    async def _page(self, section: ListOptions, after: str | None) -> _SectionPage:
+        page = await self._retry(
+            partial(
+                self.store.page, self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True, listing=section
+            )
+        )
+        return [_item(entry) for entry in page.entries if not is_probe(entry.key)], section, page.next
 
     async def read(self, keys: Sequence[str]) -> dict[str, KeyState | None]:
         """Read keys and return their states, with None for a key that does not exist.
