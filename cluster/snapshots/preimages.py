@@ -221,16 +221,24 @@ class SnapshotPreimages:
     ) -> None:
         store.used_s = self._now_s()
         try:
+            await self._wait_until_stored(store)
             reply = await (self._resume_reply() if isinstance(request, ResumeCommits) else self._read(store, request))
         except (StorageError, OSError) as error:
             self._drop(request.snapshot)
             reply = Unhealthy(str(error))
         respond(token, reply)
 
+    async def _wait_until_stored(self, store: PreimageStore) -> None:
+        """Wait until the writes that were only in memory when the snapshot was taken are on disk."""
+        if store.commit_sequence is None:
+            await self._services.commits.wait(self._services.commits.ticket)
+            store.commit_sequence = self._services.engine.commit_sequence
+
     async def _resume_reply(self) -> SnapshotAck:
         """Return the reply to ResumeCommits.
 
-        It estimates the number of values in the cluster from the size of one partition.
+        It estimates the number of values in the cluster from the size of one partition. That also makes the engine copy
+        its journal to the table gradually, so the first page does not have to force a flush.
         """
         services = self._services
         sample = next(filter(services.holds_partition, range(services.trees.partitions)), 0)
@@ -238,10 +246,6 @@ class SnapshotPreimages:
         return SnapshotAck(values * services.trees.partitions)
 
     async def _read(self, store: PreimageStore, request: ReadSnapshot | ReadSnapshotRange) -> PeerReply:
-        # Wait until the writes that were only in memory when the snapshot was taken are on disk.
-        if store.commit_sequence is None:
-            await self._services.commits.wait(self._services.commits.ticket)
-            store.commit_sequence = self._services.engine.commit_sequence
         if isinstance(request, ReadSnapshotRange):
             return await self._block(store, request.query)
         current = await self._services.replica.scan(

@@ -301,7 +301,7 @@ class SqliteEngine:
         """Flush journalled writes to the table, then estimate the number and size of the values in a range of key
         hashes.
         """
-        await self.flush_journal()
+        await self._flusher.flush_gradually()
         return await self._usable_reader().estimate_size(start, end)
 
     async def expiring(

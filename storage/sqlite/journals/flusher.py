@@ -28,6 +28,11 @@ The work that a bulk load leaves behind then does not slow down the listings and
 """
 IDLE_S = 0.02
 """A background flush commits transactions of its own only if nothing else was committed for this long."""
+GRADUAL_FLUSH_S = 1.0
+"""How long a gradual flush leaves its work to other transactions, before it commits its own at full speed.
+
+A snapshot waits for this flush, and leaves out a replica that replies two seconds later than the others.
+"""
 JITTER_MIN = 0.6
 """The lower bound of a per-node random factor that scales how often journalled writes are flushed to the table.
 
@@ -76,6 +81,21 @@ class JournalFlusher:
                 if journal.is_flushing and journal.flushed_up_to < last:
                     await (commit or self._commit)(StorageBatch())
 
+    async def flush_gradually(self) -> None:
+        """Flush the states that are in the journal now, for a caller that can wait.
+
+        On a busy node, flush() would delay every write until it is done. This method first lets those writes copy the
+        rows, a few at a time.
+        """
+        journal = self._journal
+        last = journal.last
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + GRADUAL_FLUSH_S
+        while journal.flushed_up_to < last and now_s() < deadline_s and not journal.is_write_blocked:
+            journal.request_flush()
+            await self._flush_while_idle()
+        await self.flush(lambda: journal.flushed_up_to < last)
+
     def schedule_idle_flush(self) -> None:
         """Start a timer that flushes the journal unless a new entry arrives first. Call this after every commit."""
         if self._timer is None and not self._is_stopped and not self._journal.is_empty:
@@ -104,11 +124,15 @@ class JournalFlusher:
         self._journal.request_flush()
         with contextlib.suppress(StorageError):
             while self._journal.is_flushing:
-                idle_at = self._commit_sequence()
-                await asyncio.sleep(IDLE_S)
-                while self._journal.is_flushing and self._commit_sequence() == idle_at:
-                    await self._commit(StorageBatch())
-                    idle_at += 1
+                await self._flush_while_idle()
+
+    async def _flush_while_idle(self) -> None:
+        """Wait briefly. If nothing was committed meanwhile, continue the current flush until something else is."""
+        idle_at = self._commit_sequence()
+        await asyncio.sleep(IDLE_S)
+        while self._journal.is_flushing and self._commit_sequence() == idle_at:
+            await self._commit(StorageBatch())
+            idle_at += 1
 
 
 def jitter_of(incarnation: str) -> float:
