@@ -345,9 +345,13 @@ class StorageEngine(Protocol):
         """
 
     async def purgeable(
-        self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
+        self,
+        hash_ranges: Sequence[tuple[int, int]],
+        ballot_max: int,
+        expired_before_ms: int,
+        limit: int = PURGEABLE_KEYS_MAX,
     ) -> dict[bytes, int]:
-        """Return up to `limit` keys with hashes in [start, end) that garbage collection may purge up to `ballot_max`.
+        """Return the keys that garbage collection may purge, up to `limit` for each range [start, end) of key hashes.
 
         These are tombstones, values that expired before `expired_before_ms`, and rows with only a promise. Neither
         their ballot nor their promise exceeds `ballot_max`. Keys with fencing tokens are excluded, because the tokens

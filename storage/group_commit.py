@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
@@ -94,6 +94,15 @@ class GroupCommit:
         """Queue the complete removal of a key, including its Paxos promise. Return the number of the commit batch."""
         self._pending.states.pop(key, None)
         self._pending.drop.add(key)
+        return self._schedule_commit()
+
+    def drop_all(self, keys: Collection[bytes], leaves: Mapping[int, int]) -> int:
+        """Queue the removal of many keys and the hash tree leaves that it changes. Return the batch number."""
+        pending = self._pending
+        for key in pending.states.keys() & keys:
+            del pending.states[key]
+        pending.drop.update(keys)
+        pending.leaves.update(leaves)
         return self._schedule_commit()
 
     def set_leaf(self, leaf: int, total: int) -> None:

@@ -15,6 +15,7 @@ from operator import itemgetter
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.storage.engine import PURGEABLE_KEYS_MAX, StorageEngine, StorageError
+from kvstore.storage.keyspace import slices_of
 from kvstore.storage.record import ReplicaState
 
 PURGE_KEYS = 1_024
@@ -91,7 +92,10 @@ class Purger:
         await self._commits.wait(self._commits.ticket)
         while group:
             limit = max(PURGEABLE_KEYS_MAX // len(group), 1)
-            rows = [row for purge in group for row in await self._find_rows(purge, limit)]
+            by_age: dict[tuple[int, int], list[_Purge]] = {}
+            for purge in group:
+                by_age.setdefault((purge.watermark, purge.expired_before_ms), []).append(purge)
+            rows = [row for purges in by_age.values() for row in await self._find_rows(purges, limit)]
             for purge in group:
                 if purge.error is None:
                     self._raise_watermark(purge.partition, purge.watermark)
@@ -106,15 +110,24 @@ class Purger:
                     self._finish(purge)
             group = [purge for purge in group if not purge.finished.is_set()]
 
-    async def _find_rows(self, purge: _Purge, limit: int) -> list[_Row]:
-        """Return up to `limit` rows that the purge may delete. A read error fails only this purge, not its group."""
-        start, end = self._states.trees.partition_bounds(purge.partition)
+    async def _find_rows(self, purges: list[_Purge], limit: int) -> list[_Row]:
+        """Return up to `limit` rows to delete for each of the purges, which must have the same watermark and expiry.
+
+        A read error fails only the purge of the partition that causes it.
+        """
+        trees = self._states.trees
+        first = purges[0]
+        hash_ranges = [trees.partition_bounds(purge.partition) for purge in purges]
         try:
-            ballots = await self._engine.purgeable(start, end, purge.watermark, purge.expired_before_ms, limit)
+            ballots = await self._engine.purgeable(hash_ranges, first.watermark, first.expired_before_ms, limit)
         except StorageError as error:
-            purge.error = error
+            if len(purges) > 1:
+                return [row for purge in purges for row in await self._find_rows([purge], limit)]
+            first.error = error
             return []
-        return [(key, ballot, purge) for key, ballot in ballots.items()]
+        by_partition = {purge.partition: purge for purge in purges}
+        purge_of_key = map(by_partition.__getitem__, slices_of(ballots, trees.partitions))
+        return list(zip(ballots, ballots.values(), purge_of_key, strict=True))
 
     async def _delete(self, rows: Sequence[_Row]) -> None:
         """Delete those of the rows that are not in use, and wait until the deletion is on disk.
@@ -138,6 +151,8 @@ class Purger:
             placeholders[key] = absent_states[purge]
             ballots[key] = ballot
             purge.deleted += 1
+        if not ballots:
+            return
         ticket = states.drop_unfenced(ballots)
         for entry in cache.add_loaded(placeholders).values():
             entry.ticket = ticket

@@ -154,16 +154,12 @@ class KeyStates:
         return self.commits.drop(key)
 
     def drop_unfenced(self, ballots: Mapping[bytes, int]) -> int:
-        """Delete rows without fencing tokens in the next disk commit, and return the number of the commit to wait for.
+        """Delete rows without fencing tokens in the next disk commit, and return that commit's number.
 
         `ballots` has the ballot of each key's record, or NONE if there is no record. The caller must update the cache.
         """
         digests = [digest(key, ballot) if ballot else 0 for key, ballot in ballots.items()]
-        for leaf, total in self.trees.replace_digests(zip(hashes_of(ballots), digests, repeat(0))).items():
-            self.commits.set_leaf(leaf, total)
-        for key in ballots:
-            self.commits.drop(key)
-        return self.commits.ticket
+        return self.commits.drop_all(ballots, self.trees.replace_digests(zip(hashes_of(ballots), digests, repeat(0))))
 
     def exclude_from_purge(self, key: bytes) -> None:
         """Keep a purge that is in progress from deleting the key's row, because the row is about to change."""

@@ -320,9 +320,13 @@ class SqliteEngine:
         return sorted(dict(rows + journalled).items())[:limit]
 
     async def purgeable(
-        self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
+        self,
+        hash_ranges: Sequence[tuple[int, int]],
+        ballot_max: int,
+        expired_before_ms: int,
+        limit: int = PURGEABLE_KEYS_MAX,
     ) -> dict[bytes, int]:
-        """Return up to `limit` keys in a range of key hashes that garbage collection may purge, with their ballots.
+        """Return up to `limit` keys for each range of key hashes that garbage collection may purge, with ballots.
 
         Journalled writes are flushed to the table only if they could change the result. They are almost always too
         recent to purge, and they rarely replace a row that is old enough.
@@ -330,10 +334,10 @@ class SqliteEngine:
         # Check the journal first, because a state may move from the journal to the table during the query.
         may_be_journalled = self._journal.may_promise_up_to(ballot_max)
         journalled = self._journal.key_views()
-        found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms, limit)
+        found = await self._usable_reader().purgeable(hash_ranges, ballot_max, expired_before_ms, limit)
         if may_be_journalled or not all(keys.isdisjoint(found) for keys in journalled):
             await self.flush_journal()
-            found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms, limit)
+            found = await self._usable_reader().purgeable(hash_ranges, ballot_max, expired_before_ms, limit)
         return found
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:

@@ -1,48 +1,92 @@
-"""The query that finds the rows that tombstone garbage collection may purge, and the verification of its result.
+"""Finds the rows that tombstone garbage collection may purge, and verifies their headers.
 
-The query returns a single row of concatenated columns. Fetching a row for each key would make the reading thread
+The rows of one partition are spread thinly over the table. For several partitions, this module therefore takes the
+rowids from the purge index first, and then reads all rows in table order, so that each page is read once.
+
+Each query returns a single row of concatenated columns. Fetching a row for each key would make the reading thread
 compete with the event loop for the GIL once for each key.
 """
 
 from __future__ import annotations
 
-from zlib import crc32
+import struct
+from collections.abc import Sequence
 
-import msgspec
-
+from kvstore.storage.engine import StorageError
 from kvstore.storage.keyspace import hashes_of
-from kvstore.storage.sqlite.integrity import ABSENT, pack_header_numbers
+from kvstore.storage.sqlite.indexes import IS_DUE_FOR_PURGE, MAY_BE_PURGED
+from kvstore.storage.sqlite.integrity import ABSENT, header_checksums
+from kvstore.storage.sqlite.ranges.columns import numbers_of
+from kvstore.storage.sqlite.ranges.pieces import Fetch
 from kvstore.storage.sqlite.rows import SqlRow
-from kvstore.storage.sqlite.schema import PURGEABLE
+from kvstore.storage.sqlite.schema import IS_PURGEABLE, PURGEABLE
 
-_NUMBERS = (
-    "place", "checksum", "promised", "ballot", "origin", "weak", "expires_at_ms", "length(key)",
-    "length(content_type)", str(ABSENT), f"ifnull(size, {ABSENT})", "value_checksum",
-)  # fmt: skip
-"""The key's hash and the header checksum, followed by the arguments of pack_header_numbers()."""
+ROWS_PER_QUERY = 960
+"""The number of rowids that one query takes. Older versions of SQLite allow at most 999 parameters."""
 
-SELECT_PURGEABLE = f"""SELECT group_concat(hex(key)), group_concat(' ' || hex(content_type)),
-    group_concat(printf('[{",".join(["%d"] * len(_NUMBERS))}]', {", ".join(_NUMBERS)}))
-    FROM ({PURGEABLE}) AS due
-    WHERE typeof(key) = 'blob' AND id = (SELECT rowid FROM records WHERE key = due.key)"""
-"""Takes the parameters of schema.PURGEABLE. It omits a row that the key index lacks, because a delete would miss it.
+_DUE_ROWIDS = f"""SELECT group_concat(id) FROM (SELECT rowid AS id FROM records INDEXED BY records_to_purge
+    WHERE {IS_DUE_FOR_PURGE}{MAY_BE_PURGED} AND place >= ?1 AND place < ?2 LIMIT ?5)"""
+"""Takes the parameters of schema.PURGEABLE, but reads only the index. It may therefore list rows that must stay."""
 
-Each content type starts with a space, because group_concat() in some SQLite versions drops leading empty strings.
+_NUMBERS = ("place", "checksum", "promised", "ballot", "origin", "weak", "expires_at_ms", "value_checksum")
+_HEADERS = f"""SELECT group_concat(hex(key)), group_concat(' ' || hex(content_type)),
+    group_concat(ifnull(length(value), {ABSENT})),
+    {", ".join(f"group_concat(CAST({column} AS INTEGER))" for column in _NUMBERS)}
+    FROM records AS due NOT INDEXED
+    WHERE typeof(key) = 'blob' AND rowid = +(SELECT rowid FROM records WHERE key = due.key) AND """
+"""The start of a query for _ballots_of_intact_rows().
+
+The query omits a row that the key index lacks, because a delete would not find that row.
+Each content type starts with a space, because group_concat() drops leading empty strings in some versions of SQLite.
 """
 
-_decode_numbers = msgspec.json.Decoder(list[list[int]]).decode
+
+async def find_purgeable(
+    fetch: Fetch, hashes: tuple[int, int], ballot_max: int, expired_before_ms: int, limit: int
+) -> dict[bytes, int]:
+    """Return the result of StorageEngine.purgeable for one range of key hashes."""
+    (result,) = await fetch(f"{_HEADERS}rowid IN ({PURGEABLE})", (*hashes, ballot_max, expired_before_ms, limit))
+    return _ballots_of_intact_rows(result)
 
 
-def ballots_of_intact_rows(result: SqlRow) -> dict[bytes, int]:
-    """Decode the result of SELECT_PURGEABLE to the ballot of each key. Omit rows with a corrupt header or hash."""
-    joined_keys, joined_types, joined_numbers = result
-    if joined_keys is None:
+async def find_purgeable_in_table_order(
+    fetch: Fetch, hash_ranges: Sequence[tuple[int, int]], ballot_max: int, expired_before_ms: int, limit: int
+) -> dict[bytes, int]:
+    """Return the result of StorageEngine.purgeable for several ranges. This does not work with the legacy indexes."""
+    rowids = []
+    for hashes in hash_ranges:
+        ((joined,),) = await fetch(_DUE_ROWIDS, (*hashes, ballot_max, expired_before_ms, limit))
+        rowids += numbers_of(joined)
+    rowids.sort()
+    # A rowid may belong to another row by now, so this query checks all conditions. It does not use ?1 and ?2.
+    in_ranges = " OR ".join(f"place BETWEEN {start} AND {end - 1}" for start, end in hash_ranges)
+    sql = (
+        f"{_HEADERS}({in_ranges}) AND {MAY_BE_PURGED} AND {IS_PURGEABLE} AND rowid IN (?{', ?' * (ROWS_PER_QUERY - 1)})"
+    )
+    ballots: dict[bytes, int] = {}
+    for start in range(0, len(rowids), ROWS_PER_QUERY):
+        chunk = rowids[start : start + ROWS_PER_QUERY]
+        padding = chunk[-1:] * (ROWS_PER_QUERY - len(chunk))
+        (result,) = await fetch(sql, (0, 0, ballot_max, expired_before_ms, *chunk, *padding))
+        ballots |= _ballots_of_intact_rows(result)
+    return ballots
+
+
+def _ballots_of_intact_rows(result: SqlRow) -> dict[bytes, int]:
+    """Decode the concatenated headers to the ballot of each key. Omit the rows whose header or hash is corrupt."""
+    if result[0] is None:
         return {}
-    keys = list(map(bytes.fromhex, joined_keys.split(",")))
-    content_types = map(bytes.fromhex, joined_types.split(","))
-    rows = zip(keys, hashes_of(keys), content_types, _decode_numbers(f"[{joined_numbers}]"), strict=True)
-    return {
-        key: header[1]
-        for key, key_hash, content_type, (stored_hash, checksum, *header) in rows
-        if stored_hash == key_hash and crc32(pack_header_numbers(*header) + key + content_type) == checksum
-    }
+    keys = list(map(bytes.fromhex, result[0].split(",")))
+    types = list(map(bytes.fromhex, result[1].split(",")))
+    sizes, hashes, checksums, promises, ballots, versions, weak, expiries, value_checksums = map(numbers_of, result[2:])
+    try:
+        computed = header_checksums(
+            keys, promises, ballots, versions, weak, types, expiries, None, value_checksums, sizes
+        )
+        rows = zip(keys, ballots, checksums, computed, hashes, hashes_of(keys), strict=True)
+        return {key: ballot for key, ballot, stored, actual, stored_hash, key_hash in rows
+                if stored == actual and stored_hash == key_hash}  # fmt: skip
+    except (ValueError, struct.error) as error:  # A column is NULL, so the lists have different lengths.
+        raise StorageError(
+            "Corrupt row: tombstones cannot be purged until the background check for corruption has repaired it."
+        ) from error

@@ -30,7 +30,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
 from kvstore.storage.sqlite.indexes import for_legacy_indexes
 from kvstore.storage.sqlite.inline_reader import InlineReader
-from kvstore.storage.sqlite.purgeable import SELECT_PURGEABLE, ballots_of_intact_rows
+from kvstore.storage.sqlite.purgeable import find_purgeable, find_purgeable_in_table_order
 from kvstore.storage.sqlite.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
 from kvstore.storage.sqlite.thread import WorkerThread
@@ -245,11 +245,17 @@ class SqliteReader:
         return [(row[0], row[1]) for row in await self.fetch_step(schema.EXPIRING, (*bounds, from_ms, until_ms, limit))]
 
     async def purgeable(
-        self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int
+        self, hash_ranges: Sequence[tuple[int, int]], ballot_max: int, expired_before_ms: int, limit: int
     ) -> dict[bytes, int]:
-        """Return up to `limit` keys with hashes in [start, end) that garbage collection may purge, with ballots."""
-        (result,) = await self.fetch_step(SELECT_PURGEABLE, (start, end, ballot_max, expired_before_ms, limit))
-        return ballots_of_intact_rows(result)
+        """Return the keys that garbage collection may purge, up to `limit` for each range of hashes, with ballots."""
+        if len(hash_ranges) > 1 and not self.has_legacy_indexes:
+            return await find_purgeable_in_table_order(
+                self.fetch_step, hash_ranges, ballot_max, expired_before_ms, limit
+            )
+        ballots: dict[bytes, int] = {}
+        for hashes in hash_ranges:
+            ballots |= await find_purgeable(self.fetch_step, hashes, ballot_max, expired_before_ms, limit)
+        return ballots
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
         """Return one page of the hints (writes kept for unreachable replicas) whose numbers are above `after`."""

@@ -289,18 +289,25 @@ class MemoryEngine:
         return [expiry for expiry in expiries if from_ms <= expiry[1] <= until_ms][:limit]
 
     async def purgeable(
-        self, start: int, end: int, ballot_max: int, expired_before_ms: int, limit: int = PURGEABLE_KEYS_MAX
+        self,
+        hash_ranges: Sequence[tuple[int, int]],
+        ballot_max: int,
+        expired_before_ms: int,
+        limit: int = PURGEABLE_KEYS_MAX,
     ) -> dict[bytes, int]:
-        page = await self.rows(start, end, None, len(self.directory.states))
-        found = [
-            (row.key, row.ballot)
-            for row in page.rows
-            if max(row.ballot, row.promised) <= ballot_max
-            and (row.ballot == NONE or row.tombstone or 0 < row.expires_at_ms < expired_before_ms)
-            and not row.fences
-            and row.key not in self.directory.corrupt_rows
-        ]
-        return dict(found[:limit])
+        ballots: dict[bytes, int] = {}
+        for start, end in hash_ranges:
+            page = await self.rows(start, end, None, len(self.directory.states))
+            found = [
+                (row.key, row.ballot)
+                for row in page.rows
+                if max(row.ballot, row.promised) <= ballot_max
+                and (row.ballot == NONE or row.tombstone or 0 < row.expires_at_ms < expired_before_ms)
+                and not row.fences
+                and row.key not in self.directory.corrupt_rows
+            ]
+            ballots.update(found[:limit])
+        return ballots
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
         self._check_usable()

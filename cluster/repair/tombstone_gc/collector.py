@@ -108,17 +108,23 @@ class TombstoneCollector:
         Return the number of rows that this node purged.
         """
         replica_ids = topology.replica_ids
-        attempts = (self._try_to_confirm(partition, replica_ids[partition], is_full_pass) for partition in partitions)
+        watermark = self._next_watermark()  # A replica reads the rows of partitions with the same watermark together.
+        if watermark is None:
+            return 0
+        attempts = (
+            self._try_to_confirm(Purge(number, watermark), replica_ids[number], is_full_pass) for number in partitions
+        )
         confirmed = [purge for purge in await asyncio.gather(*attempts) if purge is not None]
         if self._services.topology() is not topology:  # A new replica has not taken part in the comparison.
             self.blocked_by |= {purge.partition: MEMBERSHIP_CHANGING for purge in confirmed}
             return 0
         return sum(await asyncio.gather(*(self._purge(replica_ids[purge.partition], purge) for purge in confirmed)))
 
-    async def _try_to_confirm(self, partition: int, node_ids: tuple[int, ...], is_full_pass: bool) -> Purge | None:
-        """Return the result of _confirm(). If it fails, record the reason in `blocked_by` and return None."""
+    async def _try_to_confirm(self, purge: Purge, node_ids: tuple[int, ...], is_full_pass: bool) -> Purge | None:
+        """Return `purge` if all members confirm it. If it is blocked, record the reason in `blocked_by`."""
+        partition = purge.partition
         try:
-            purge = await self._confirm(partition, node_ids, is_full_pass)
+            is_confirmed = await self._confirm(partition, purge.watermark, node_ids, is_full_pass)
         except _GcBlocked as blocked:
             self.blocked_by[partition] = str(blocked)
         except StorageError as error:
@@ -126,7 +132,7 @@ class TombstoneCollector:
             log.error("Tombstone GC failed to raise a partition's watermark", partition=partition, error=str(error))
         else:
             self.blocked_by.pop(partition, None)
-            return purge
+            return purge if is_confirmed else None
         return None
 
     def watermark_age_s(self, partition: int) -> float | None:
@@ -158,32 +164,31 @@ class TombstoneCollector:
         ms = self._services.context.ballots.now_ms() - int(self._purge_after_s * 1000)
         return ballot_of(ms, 0, self._services.node_id) if ms > EPOCH_MS else None
 
-    async def _confirm(self, partition: int, node_ids: tuple[int, ...], is_full_pass: bool) -> Purge | None:
-        """Have all members confirm a higher GC watermark for a partition, and return the request that purges up to it.
+    async def _confirm(self, partition: int, watermark: int, node_ids: tuple[int, ...], is_full_pass: bool) -> bool:
+        """Have all members confirm a higher GC watermark for a partition.
 
-        Return None if there is nothing to purge. Raises _GcBlocked if the watermark cannot be raised now.
+        Return False if there is nothing to purge. Raises _GcBlocked if the watermark cannot be raised now.
         """
         services = self._services
-        watermark = self._next_watermark()
-        if watermark is None or watermark <= services.watermarks.gc_watermarks.get(partition, 0):
-            return None
+        if watermark <= services.watermarks.gc_watermarks.get(partition, 0):
+            return False
         bounds = services.trees.partition_bounds(partition)
         if not is_full_pass and not await services.engine.purgeable(
-            *bounds, watermark, unix_ms_of(watermark), PROBE_KEYS
+            [bounds], watermark, unix_ms_of(watermark), PROBE_KEYS
         ):
-            return None
+            return False
         topology = services.topology()
         if topology.change is not None or topology.replica_ids[partition] != node_ids:
             raise _GcBlocked(MEMBERSHIP_CHANGING)
         members = list(topology.by_node_id)
         self._require_healthy(members)
         if not await self._send_barrier_request(members, RaiseBarrier(partition, watermark)):
-            return None
+            return False
         for node_id in node_ids:
             if node_id != services.node_id:
                 await self._compare(node_id, partition, watermark)
         await self._send_barrier_request(members, ConfirmBarrier(partition, watermark))
-        return Purge(partition, watermark)
+        return True
 
     def _require_healthy(self, members: Iterable[int]) -> None:
         is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)

@@ -122,7 +122,7 @@ class GcParticipant:
         if reason is None and self._services.holds_partition(partition):
             try:
                 bounds = self._services.trees.partition_bounds(partition)
-                keys = await self._services.engine.purgeable(*bounds, watermark, unix_ms_of(watermark), PROBE_KEYS)
+                keys = await self._services.engine.purgeable([bounds], watermark, unix_ms_of(watermark), PROBE_KEYS)
                 purgeable = len(keys)
             except StorageError as error:
                 reason = str(error)

@@ -139,7 +139,7 @@ async def test_key_with_a_fencing_token_is_never_purgeable(engine: StorageEngine
             }
         )
     )
-    assert sorted(await engine.purgeable(0, HASH_SPACE, 9, 10)) == [b"deleted", b"expired"]
+    assert sorted(await engine.purgeable([(0, HASH_SPACE)], 9, 10)) == [b"deleted", b"expired"]
 
 
 async def test_corrupt_row_is_still_listed(directories: EngineDirectories) -> None:
@@ -184,8 +184,10 @@ def test_purgeable_keys_are_deleted_expired_or_promise_only_up_to_the_ballot_lim
         engine = await directories.open_engine()
         await engine.write(StorageBatch({key: ReplicaState(1, Record(1, 1, False, b"first")) for key in written}))
         await engine.write(StorageBatch(written))
-        found = await engine.purgeable(start, end, ballot_max, expired_before_ms)
-        assert sorted(expected) == sorted(found)
+        found = await engine.purgeable([(start, end)], ballot_max, expired_before_ms)
+        assert found == {key: written[key].ballot for key in expected}
+        halves = [(start, (start + end) // 2), ((start + end) // 2, end)]
+        assert await engine.purgeable(halves, ballot_max, expired_before_ms) == found
 
     run_with_directories(kind, tmp_path_factory.mktemp("data"), body)
 
@@ -203,7 +205,7 @@ async def test_purgeable_includes_the_ballot_limit_and_excludes_the_expiry_limit
         b"empty value": accepted(5, b""),
     }
     await engine.write(StorageBatch(written))
-    assert sorted(await engine.purgeable(0, HASH_SPACE, 5, 100)) == [b"expired", b"promise", b"tombstone"]
+    assert sorted(await engine.purgeable([(0, HASH_SPACE)], 5, 100)) == [b"expired", b"promise", b"tombstone"]
 
 
 async def test_dropping_a_key_removes_its_record_and_its_promise(directories: EngineDirectories) -> None:
@@ -262,7 +264,7 @@ async def test_engine_that_is_not_open_rejects_listings(directories: EngineDirec
     for call in (
         engine.keys(b"", 1),
         engine.rows(0, 1, None, 1),
-        engine.purgeable(0, 1, 1, 1),
+        engine.purgeable([(0, 1)], 1, 1),
         engine.hints(0, 1, 1),
         engine.reclaim(1),
     ):

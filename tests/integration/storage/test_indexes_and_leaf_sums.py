@@ -96,7 +96,7 @@ async def test_row_with_a_wrong_stored_hash_is_not_listed(tmp_path: Path) -> Non
         assert complete or len(page.rows) == 3
         found += [row.key for row in page.rows]
     assert found == remaining
-    assert sorted(await engine.purgeable(0, HASH_SPACE, 1000, 0), key=hash_of) == remaining, (
+    assert sorted(await engine.purgeable([(0, HASH_SPACE)], 1000, 0), key=hash_of) == remaining, (
         "another partition's GC watermark must not apply"
     )
     await engine.close()

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.storage.engine import StorageBatch
+from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from tests.integration.storage.database_files import open_engine, run_sql
 from tests.support.engine_directories import accepted
@@ -37,7 +38,7 @@ async def test_queue_that_is_filled_and_drained_reuses_its_pages(tmp_path: Path)
         await engine.write(StorageBatch(dict.fromkeys(keys, accepted(ballot, b"." * 200))))
         await engine.flush_journal()
         await engine.write(StorageBatch(dict.fromkeys(keys, accepted(ballot + 1, None))))
-        while purgeable := await engine.purgeable(0, HASH_SPACE, ballot + 1, 0, limit=500):
+        while purgeable := await engine.purgeable([(0, HASH_SPACE)], ballot + 1, 0, limit=500):
             assert len(purgeable) == 500
             await engine.write(StorageBatch(drop=set(purgeable)))
         sizes += run_sql(tmp_path / "kvstore.db", "PRAGMA page_count")
@@ -86,4 +87,15 @@ async def test_reclaim_truncates_a_long_write_ahead_log(tmp_path: Path, monkeypa
     await engine.write(StorageBatch({b"large": accepted(5, os.urandom(1_000_000))}))
     assert await engine.reclaim(1 << 20) == 0
     assert log.stat().st_size == 0
+    await engine.close()
+
+
+@pytest.mark.parametrize("change", ["ballot = 3", "value = NULL", "place = place + 1", "origin = 'text'"])
+async def test_corrupt_row_is_not_purgeable(tmp_path: Path, change: str) -> None:
+    engine = await open_engine(tmp_path)
+    expired = ReplicaState(5, Record(5, 5, False, b"value", "text/plain", 1))
+    await engine.write(StorageBatch({b"a": accepted(5, None), b"b": expired, b"c": expired}))
+    run_sql(tmp_path / "kvstore.db", f"UPDATE records SET {change} WHERE key = x'62'")
+    for hash_ranges in ([(0, HASH_SPACE)], [(0, HASH_SPACE // 2), (HASH_SPACE // 2, HASH_SPACE)]):
+        assert await engine.purgeable(hash_ranges, 9, 9) == {b"a": 5, b"c": 5}
     await engine.close()

@@ -174,7 +174,7 @@ async def test_fenced_tombstone_is_not_purged_and_does_not_block_gc() -> None:
     for _ in range(3):  # Nothing is purgeable, so GC has no reason to raise the watermark.
         await cluster.nodes[0].tombstone_gc.run_pass()
         bounds = cluster.nodes[0].trees.partition_bounds(partition)
-        assert await cluster.nodes[0].engine.purgeable(*bounds, watermarks[0], 0) == {}
+        assert await cluster.nodes[0].engine.purgeable([bounds], watermarks[0], 0) == {}
     assert_hash_trees_match_rows(*cluster.nodes)
 
 

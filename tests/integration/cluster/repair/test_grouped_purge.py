@@ -84,10 +84,10 @@ async def test_read_error_in_one_partition_does_not_fail_the_rest_of_its_group(m
     ballot = await accept(cluster, [0], KEYS, None)
     purgeable = node.engine.purgeable
 
-    async def failing_in_partition_0(start, *arguments):
-        if start == 0:
+    async def failing_in_partition_0(hash_ranges, *arguments):
+        if any(start == 0 for start, _ in hash_ranges):
             raise StorageError("Disk error")
-        return await purgeable(start, *arguments)
+        return await purgeable(hash_ranges, *arguments)
 
     monkeypatch.setattr(node.engine, "purgeable", failing_in_partition_0)
     purges = (node.replica.partitions.purge(partition, ballot, 0) for partition in range(2))
