@@ -261,12 +261,19 @@ class StorageEngine(Protocol):
         """
 
     async def scan(
-        self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
+        self,
+        prefix: bytes,
+        after: bytes | None,
+        limit: int,
+        values: bool,
+        value_bytes_max: int,
+        as_of_commit: int | None = None,
     ) -> ScanPage:
         """List the committed records whose keys start with `prefix` and sort after `after`, in byte order.
 
         Tombstones are included, but keys with a Paxos promise and no record are not. The page has at most `limit`
         entries. If `values` is True, it also ends with the entry that reaches `value_bytes_max` bytes of values.
+        With `as_of_commit`, a `commit_sequence`, the page need not show what later commits have changed.
 
         A listing never returns or skips a corrupt row. It raises a StorageError that names the key.
         """

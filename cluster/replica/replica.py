@@ -350,17 +350,17 @@ class Replica:
         else:
             self._commits.on_durable(ticket, partial(respond, token, reply))
 
-    async def scan(self, request: Scan) -> PeerReply:
+    async def scan(self, request: Scan, as_of_commit: int | None = None) -> PeerReply:
         """Return a page of this replica's committed records.
 
         If the page's range contains a corrupt key, return Unhealthy instead. The key's row may be gone, and the key
-        must not appear to be absent.
+        must not appear to be absent. With `as_of_commit`, the page need not show the changes of later commits.
         """
         try:
             while True:
                 repaired_before = self.restorer.repaired_count
                 page = await self._engine.scan(
-                    request.prefix, request.after, request.limit, request.values, SCAN_VALUE_BYTES_MAX
+                    request.prefix, request.after, request.limit, request.values, SCAN_VALUE_BYTES_MAX, as_of_commit
                 )
                 if self.restorer.repaired_count == repaired_before:
                     break  # Otherwise the page may lack a key that was repaired during the scan.

@@ -249,7 +249,7 @@ class SnapshotPreimages:
         if isinstance(request, ReadSnapshotRange):
             return await self._block(store, request.query)
         current = await self._services.replica.scan(
-            Scan(b"", request.after, min(request.limit or PAGE_KEYS, PAGE_KEYS), values=True)
+            Scan(b"", request.after, min(request.limit or PAGE_KEYS, PAGE_KEYS), values=True), store.commit_sequence
         )
         if store.generation != self._generation():
             return SNAPSHOT_GONE

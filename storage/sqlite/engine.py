@@ -34,7 +34,7 @@ from kvstore.storage.engine import (
     StorageError,
     no_pause,
 )
-from kvstore.storage.ranges import RangeBlock, RangeQuery
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
@@ -238,14 +238,18 @@ class SqliteEngine:
             raise
 
     async def scan(
-        self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
+        self,
+        prefix: bytes,
+        after: bytes | None,
+        limit: int,
+        values: bool,
+        value_bytes_max: int,
+        as_of_commit: int | None = None,
     ) -> ScanPage:
         """List records by key prefix. Journalled writes are flushed to the table first, or merged into the result if
         that fails.
         """
-        if not self._journal.is_write_blocked:
-            with contextlib.suppress(RetryableWriteError):
-                await self.flush_journal()
+        await self._flush_for_read(as_of_commit)
         journalled = self._journal.all() if self._journal.is_write_blocked else {}
         page = await self._usable_reader().scan(prefix, after, limit, values, value_bytes_max)
         matching = {key: state for key, state in journalled.items() if key.startswith(prefix) and key > (after or b"")}
@@ -255,21 +259,26 @@ class SqliteEngine:
         """Read a block of a key range. Journalled writes in the range are flushed to the table first, or merged into
         the block if that fails.
         """
-        start = query.keys.start
-        end = query.keys.end
-        last_entry = self._journal.last if as_of_commit is None else min(self._journal.last, as_of_commit)
-
-        def is_needed() -> bool:
-            return self._journal.flushed_up_to < last_entry and self._journal.may_change_range(start, end)
-
-        if not self._journal.is_write_blocked:
-            with contextlib.suppress(RetryableWriteError):
-                await self._flusher.flush(is_needed)
+        await self._flush_for_read(as_of_commit, query.keys)
         fetch = self._usable_reader().fetch_step
         if not self._journal.is_write_blocked:
             return await self._ranges.read(fetch, query)
         journalled = {key: state.record for key, state in self._journal.all().items()}
         return await self._ranges.read_with_overlay(fetch, query, journalled)
+
+    async def _flush_for_read(self, as_of_commit: int | None, keys: KeyRange | None = None) -> None:
+        """Flush the journalled writes that a read of `keys`, or of all keys, must see. Give up if the disk is full."""
+        journal = self._journal
+        last_entry = journal.last if as_of_commit is None else min(journal.last, as_of_commit)
+
+        def is_needed() -> bool:
+            is_behind = journal.flushed_up_to < last_entry
+            return is_behind and (keys is None or journal.may_change_range(keys.start, keys.end))
+
+        # Even a flush without work keeps the next writes out of the journal, which would not help a snapshot.
+        if not journal.is_write_blocked and (as_of_commit is None or is_needed()):
+            with contextlib.suppress(RetryableWriteError):
+                await self._flusher.flush(is_needed)
 
     def expect_range_slices(self, slices: int) -> None:
         """Say how many slices the summaries that are computed in the background must have, and drop the others."""

@@ -195,7 +195,13 @@ class MemoryEngine:
         ]
 
     async def scan(
-        self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
+        self,
+        prefix: bytes,
+        after: bytes | None,
+        limit: int,
+        values: bool,
+        value_bytes_max: int,
+        as_of_commit: int | None = None,
     ) -> ScanPage:
         self._check_usable()
         entries: list[ScanEntry] = []

@@ -38,10 +38,16 @@ class TimedEngine(SqliteEngine):
         return await self._timed(keys, super().load(keys, values=values))
 
     async def scan(
-        self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
+        self,
+        prefix: bytes,
+        after: bytes | None,
+        limit: int,
+        values: bool,
+        value_bytes_max: int,
+        as_of_commit: int | None = None,
     ) -> ScanPage:
         """Read one page of the keys with a prefix, and record how long that takes."""
-        return await self._timed((), super().scan(prefix, after, limit, values, value_bytes_max))
+        return await self._timed((), super().scan(prefix, after, limit, values, value_bytes_max, as_of_commit))
 
     async def read_range(self, query: RangeQuery, as_of_commit: int | None = None) -> RangeBlock:
         """Read one block of a key range, and record how long that takes."""

@@ -292,6 +292,17 @@ async def test_size_estimate_leaves_the_flush_to_other_writes_until_its_time_is_
     await engine.close()
 
 
+async def test_scan_as_of_a_commit_flushes_only_if_that_commit_is_still_in_the_journal(tmp_path: Path) -> None:
+    engine = await open_engine(tmp_path)
+    await engine.write(StorageBatch(MANY_STATES))
+    commit = engine.commit_sequence
+    first = await engine.scan(b"", None, 1_000, False, 0, commit)
+    assert len(first.entries) == len(MANY_STATES)
+    await engine.write(StorageBatch({b"later " + key: state for key, state in MANY_STATES.items()}))
+    assert await engine.scan(b"", None, 1_000, False, 0, commit) == first
+    await engine.close()
+
+
 async def test_idle_flush_is_skipped_while_new_entries_arrive(tmp_path: Path) -> None:
     engine = await open_engine(tmp_path)
     await engine.write(StorageBatch(MANY_STATES))

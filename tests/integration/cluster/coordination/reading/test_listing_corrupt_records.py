@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
@@ -108,12 +109,10 @@ async def test_record_repaired_during_a_scan_is_not_omitted(monkeypatch: pytest.
     scan = node.engine.scan
     scans = 0
 
-    async def scan_then_repair(
-        prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
-    ) -> ScanPage:
+    async def scan_then_repair(*arguments: Any) -> ScanPage:
         nonlocal scans
         scans += 1
-        page = await scan(prefix, after, limit, values, value_bytes_max)
+        page = await scan(*arguments)
         cluster.network.heal()
         await until(lambda: not node.replica.states.corrupt)
         return page
