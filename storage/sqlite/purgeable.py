@@ -24,9 +24,10 @@ from kvstore.storage.sqlite.schema import IS_PURGEABLE, PURGEABLE
 ROWS_PER_QUERY = 960
 """The number of rowids that one query takes. Older versions of SQLite allow at most 999 parameters."""
 
-_DUE_ROWIDS = f"""SELECT group_concat(id) FROM (SELECT rowid AS id FROM records INDEXED BY records_to_purge
+_DUE_ROWIDS = f"""SELECT count(*), group_concat(id) FROM (SELECT rowid AS id FROM records INDEXED BY records_to_purge
     WHERE {IS_DUE_FOR_PURGE}{MAY_BE_PURGED} AND place >= ?1 AND place < ?2 LIMIT ?5)"""
 """Takes the parameters of schema.PURGEABLE, but reads only the index. It may therefore list rows that must stay."""
+_PURGEABLE_ROWIDS = f"SELECT count(*), group_concat(id) FROM ({PURGEABLE})"
 
 _NUMBERS = ("place", "checksum", "promised", "ballot", "origin", "weak", "expires_at_ms", "value_checksum")
 _HEADERS = f"""SELECT group_concat(hex(key)), group_concat(' ' || hex(content_type)),
@@ -55,7 +56,10 @@ async def find_purgeable_in_table_order(
     """Return the result of StorageEngine.purgeable for several ranges. This does not work with the legacy indexes."""
     rowids = []
     for hashes in hash_ranges:
-        ((joined,),) = await fetch(_DUE_ROWIDS, (*hashes, ballot_max, expired_before_ms, limit))
+        parameters = (*hashes, ballot_max, expired_before_ms, limit)
+        ((count, joined),) = await fetch(_DUE_ROWIDS, parameters)
+        if count == limit:  # Rows that must stay, such as recent promises, could fill the list and hide all others.
+            ((count, joined),) = await fetch(_PURGEABLE_ROWIDS, parameters)
         rowids += numbers_of(joined)
     rowids.sort()
     # A rowid may belong to another row by now, so this query checks all conditions. It does not use ?1 and ?2.

@@ -339,7 +339,7 @@ EXPIRING = """SELECT key, expires_at_ms FROM records
     WHERE key >= ? AND key < ? AND expires_at_ms BETWEEN ? AND ? ORDER BY key LIMIT ?"""
 
 IS_PURGEABLE = "max(ballot, promised) <= ?3 AND (typeof(value) = 'null' OR expires_at_ms < ?4) AND fences IS NULL"
-PURGEABLE = f"""SELECT rowid FROM records INDEXED BY records_to_purge
+PURGEABLE = f"""SELECT rowid AS id FROM records INDEXED BY records_to_purge
     WHERE {IS_DUE_FOR_PURGE}{MAY_BE_PURGED} AND place >= ?1 AND place < ?2 AND {IS_PURGEABLE} LIMIT ?5"""
 """Lists rows that may be purged. Parameters: start hash, end hash, highest ballot, expiry cutoff in Unix ms, limit."""
 

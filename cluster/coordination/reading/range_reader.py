@@ -43,8 +43,11 @@ OUTVOTED_KEYS_MAX = 16
 """A node is far behind if more keys of a block differ from the result. A few keys differ because of running writes."""
 ALIGNMENTS_MAX = 3
 """How often replicas are asked again so that their blocks end at the same key."""
-WATERMARKS_KEPT_S = 30.0
-"""Digests are requested with the same GC watermarks for up to this long, because new ones outdate cached digests."""
+WATERMARKS_PERIOD_MS = 15_000
+"""Digests are requested with the same GC watermarks for up to this long, because new ones outdate cached digests.
+
+The periods follow the wall clock, so that all coordinators change to the same watermarks at about the same time.
+"""
 WATERMARK_ATTEMPTS_MAX = 3
 """After this many attempts with different digests, new GC watermarks no longer count as the likely cause."""
 REVERSE_UNSUPPORTED = (
@@ -97,7 +100,7 @@ class RangeReader:
         self._watermarks: tuple[int, ...] = ()
         """The highest GC watermark of each partition that a replica has reported in the topology epoch `_epoch`."""
         self._digest_watermarks: tuple[int, ...] = ()
-        self._digest_watermarks_until_s = 0.0
+        self._watermarks_period = 0
         self._epoch = 0
 
     async def read(
@@ -168,8 +171,9 @@ class RangeReader:
     ) -> MergedBlock | None:
         """Return the block if the digests of the quorums agree, or None if the keys must be compared one by one."""
         ask = partial(self._ask_for_blocks, topology, deadline_s)
-        if self._now_s() >= self._digest_watermarks_until_s:
-            self._renew_digest_watermarks()
+        if (period := self._context.ballots.now_ms() // WATERMARKS_PERIOD_MS) != self._watermarks_period:
+            self._watermarks_period = period
+            self._digest_watermarks = self._watermarks
         attempts = 0
         next_query: RangeQuery | None = query
         while next_query is not None:
@@ -209,16 +213,12 @@ class RangeReader:
         if attempts == 1:
             return query  # A write may have been on its way to one of the replicas.
         if query.watermarks != self._watermarks and attempts <= WATERMARK_ATTEMPTS_MAX:
-            self._renew_digest_watermarks()  # One of the replicas may have purged its tombstones before the others.
+            self._digest_watermarks = self._watermarks  # One replica may have purged its tombstones before the others.
             return query
         if scanned <= 2 * COMPARED_ROWS:
             return None
         # The difference is most likely among recent writes at the end of the block. If not, shorten the block faster.
         return replace(query, scan_max=scanned - 2 * COMPARED_ROWS if is_first_length else scanned // 4)
-
-    def _renew_digest_watermarks(self) -> None:
-        self._digest_watermarks = self._watermarks
-        self._digest_watermarks_until_s = self._now_s() + WATERMARKS_KEPT_S
 
     async def _read_all(
         self, topology: Topology, query: RangeQuery, node_ids: list[int], needed: int, deadline_s: float

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from kvstore.storage.ballot import BALLOT_MAX
+from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.engine import StorageError
 from kvstore.storage.keyspace import HASH_BITS
 from kvstore.storage.ranges import DIGEST_PRIMES, UNLIMITED, KeyRange, RangeBlock, RangeQuery, key_of
@@ -59,6 +59,8 @@ class Piece(NamedTuple):
     """The latest expiry time of a value that counts as dead, or 0 if there is none."""
     oldest_dead: int
     """A lower bound for the ballots of the dead rows. A GC watermark that reaches it can change the digest."""
+    newest: int
+    """An upper bound for the ballots of all rows."""
 
     @property
     def is_dead(self) -> bool:
@@ -190,8 +192,10 @@ def _piece_of(groups: Sequence[SqlRow], keys: KeyRange, query: RangeQuery) -> Pi
     first_expiry_ms = UNLIMITED
     last_expiry_ms = 0
     oldest_dead = BALLOT_MAX
+    newest = NONE
     try:
-        for number, scanned, low, high, first, second, live, expiry_ms, expired_ms, dead_ballot, *columns in groups:
+        for number, scanned, low, high, first, second, live, expiry_ms, expired_ms, *others in groups:
+            dead_ballot, highest_ballot, *columns = others
             if not scanned:
                 continue
             bounds += (_checked_key(low, keys), _checked_key(high, keys))
@@ -201,6 +205,7 @@ def _piece_of(groups: Sequence[SqlRow], keys: KeyRange, query: RangeQuery) -> Pi
             block.scanned += scanned
             last_expiry_ms = max(last_expiry_ms, expired_ms or 0)
             oldest_dead = min(oldest_dead, dead_ballot or BALLOT_MAX)
+            newest = max(newest, BALLOT_MAX if highest_ballot is None else highest_ballot)
             first_expiry_ms = min(first_expiry_ms, expiry_ms or UNLIMITED)
             block.ballots.update(numbers_by_key(*columns[2:4]))
             if query.wants_rows and live:
@@ -209,7 +214,13 @@ def _piece_of(groups: Sequence[SqlRow], keys: KeyRange, query: RangeQuery) -> Pi
         raise _corrupt_range(keys) from error
     block.rows.sort(key=key_of, reverse=keys.reverse)  # SQLite does not promise the order of an aggregate's input.
     return Piece(
-        block, min(bounds, default=None), max(bounds, default=None), first_expiry_ms, last_expiry_ms, oldest_dead
+        block,
+        min(bounds, default=None),
+        max(bounds, default=None),
+        first_expiry_ms,
+        last_expiry_ms,
+        oldest_dead,
+        newest,
     )
 
 
@@ -240,7 +251,7 @@ def _summary_columns(slices: int, compared: str) -> list[str]:
 @cache
 def _permanent_piece_sql(slices: int) -> str:
     """Return a query with the number of all rows, followed by the columns of _piece_sql() for values without a TTL."""
-    results = [f"(SELECT count(*) {_IN_RANGE})", *_summary_columns(slices, ""), "count(*)", *["NULL"] * 7]
+    results = [f"(SELECT count(*) {_IN_RANGE})", *_summary_columns(slices, ""), "count(*)", *["NULL"] * 8]
     rows = f"{_IN_RANGE} AND expires_at_ms = 0 AND {HAS_VALUE}"
     return f"SELECT {', '.join(results)} {rows} {'' if slices == 1 else 'GROUP BY slice'}"
 
@@ -256,6 +267,7 @@ def _plain_piece_sql(slices: int, wants_fenced_keys: bool, _ballots: bool, _rows
         "min(expires_at_ms) FILTER (WHERE expires_at_ms AND expires_at_ms > ?4)",
         "max(expires_at_ms) FILTER (WHERE expires_at_ms AND expires_at_ms <= ?3)",
         "min(ballot) FILTER (WHERE (value_checksum = 0 OR expires_at_ms BETWEEN 1 AND ?3) AND ballot)",
+        "max(ballot)",
         "NULL, NULL, NULL, NULL",
     ]
     return f"SELECT {', '.join(results)} {_IN_RANGE} {'' if slices == 1 else 'GROUP BY slice'}"
@@ -270,7 +282,7 @@ def _live_block_sql(
     results = [
         *_summary_columns(slices, ""),
         f"count(*) FILTER (WHERE {_conditions(wants_fenced_keys)[0]} AND {is_small})",
-        "NULL, NULL, NULL, NULL, NULL",
+        "NULL, NULL, NULL, NULL, NULL, NULL",
         f"{concatenated('key')}, group_concat(ballot)" if wants_ballots else "NULL, NULL",
     ]
     if wants_rows:
@@ -297,6 +309,7 @@ def _piece_sql(slices: int, wants_fenced_keys: bool, wants_ballots: bool, wants_
         f"min(expires_at_ms) FILTER (WHERE expires_at_ms AND class = {_LIVE})",
         f"max(expires_at_ms) FILTER (WHERE expires_at_ms AND class = {_DEAD})",
         f"min(ballot) FILTER (WHERE ballot AND class = {_DEAD})",
+        "max(ballot)",
         concatenated("key", undecided),
         f"group_concat(ifnull(size, 0)) {undecided}",
     ]

@@ -56,7 +56,12 @@ class Interval:
         if piece is None or self.slices != query.slices or piece.last_expiry_ms > query.dead_until_ms:
             return None
         if self.watermarks != query.watermarks and piece.oldest_dead <= max((0, *query.watermarks, *self.watermarks)):
-            return None
+            # Values with a long TTL are below all watermarks when they expire, so the digest leaves all of them out.
+            # A range with purged rows is read again instead, which lets it merge with its empty neighbours.
+            is_left_out = (
+                piece.is_dead and piece.newest <= min(query.watermarks, default=0) and not self.has_purged_rows
+            )
+            return piece._replace(block=RangeBlock(scanned=piece.block.scanned)) if is_left_out else None
         is_unexpired = piece.first_expiry_ms == UNLIMITED or piece.first_expiry_ms > query.live_after_ms
         return piece if is_unexpired or piece.is_dead else None
 
@@ -146,7 +151,8 @@ class SummaryCache:
         first_key = lower.piece.first_key or upper.piece.first_key
         last_key = upper.piece.last_key or lower.piece.last_key
         last_expiry_ms = max(piece.last_expiry_ms for piece in pieces)
-        lower.piece = Piece(block, first_key, last_key, UNLIMITED, last_expiry_ms, oldest_dead)
+        newest = max(piece.newest for piece in pieces)
+        lower.piece = Piece(block, first_key, last_key, UNLIMITED, last_expiry_ms, oldest_dead, newest)
         lower.end = upper.end
         lower.dead_until_ms = max(lower.dead_until_ms, upper.dead_until_ms)
         lower.first_update = lower.first_update or upper.first_update

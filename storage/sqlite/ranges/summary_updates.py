@@ -35,6 +35,7 @@ _Row = tuple[int, int, int]
 """A row's key hash, its ballot, and the expiry time of its value, or else _NO_VALUE or _UNDECIDED."""
 _decode_old_rows = msgspec.json.Decoder(list[tuple[int, int, int, int]]).decode
 _key_of = itemgetter(0)
+_ballot_of = itemgetter(1)
 
 
 @dataclass(slots=True)
@@ -143,6 +144,7 @@ def _updated_piece(change: _Change) -> Piece | None:
         min(piece.first_expiry_ms, added.first_expiry_ms),
         max(piece.last_expiry_ms, added.last_expiry_ms),
         min(piece.oldest_dead, added.oldest_dead),
+        max(piece.newest, added.newest),
     )
 
 
@@ -165,7 +167,8 @@ def _summarize(rows: Sequence[_Row], interval: Interval) -> Piece | None:
         )
         block.add_summary(number, (first, second, sum([ms not in dead_expiries_ms for _, _, ms in in_slice]), 0))
     first_expiry_ms = min(expiries_ms - dead_expiries_ms - {0}, default=UNLIMITED)
-    return Piece(block, None, None, first_expiry_ms, max({0, *dead_expiries_ms}), oldest_dead)
+    newest = max(map(_ballot_of, rows), default=NONE)
+    return Piece(block, None, None, first_expiry_ms, max({0, *dead_expiries_ms}), oldest_dead, newest)
 
 
 def _by_slice(rows: Sequence[_Row], slices: int) -> Iterable[tuple[int, Sequence[_Row]]]:

@@ -10,7 +10,16 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.storage.engine import ScanEntry, StorageBatch, StorageError
-from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeBlock, RangeQuery, block_of, overlay, with_ballots
+from kvstore.storage.ranges import (
+    END_OF_KEYS,
+    KeyRange,
+    RangeBlock,
+    RangeQuery,
+    block_of,
+    digest_of,
+    overlay,
+    with_ballots,
+)
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.ranges import columns, pieces, preparation, scanner, summary_cache
@@ -53,7 +62,7 @@ def random_query(rng):
         dead_until_ms=dead_until_ms,
         live_after_ms=live_after_ms,
         wants_fenced_keys=rng.random() < 0.1,
-        watermarks=rng.choice([(), (), (), (1 << 55,), (0, 1 << 61, 1 << 62)]),
+        watermarks=rng.choice([(), (), (), (1 << 55,), (1 << 62,), (0, 1 << 61, 1 << 62)]),
     )
 
 
@@ -199,6 +208,8 @@ async def test_listing_does_not_read_the_rows_of_a_mass_deletion(database, monke
     block = await database.read_range(RangeQuery(ALL_KEYS, 1, wants_rows=True, dead_until_ms=10, live_after_ms=10))
     assert [row.key for row in block.rows] == [b"k/last"]
     assert block.scanned == 9_001
+    query = RangeQuery(ALL_KEYS, 1, dead_until_ms=10, live_after_ms=10, watermarks=(9_000, 10_000))
+    assert (await database.read_range(query)).summaries == {0: (*digest_of(b"k/last", 1), 1, 0)}
     assert sum(rows_read) < 10
 
 

@@ -192,6 +192,13 @@ def test_purgeable_keys_are_deleted_expired_or_promise_only_up_to_the_ballot_lim
     run_with_directories(kind, tmp_path_factory.mktemp("data"), body)
 
 
+async def test_recent_promises_do_not_hide_purgeable_keys(engine: StorageEngine) -> None:
+    promises = {b"promise-%d" % number: ReplicaState(1 << 41) for number in range(400)}
+    await engine.write(StorageBatch(promises | {b"old": ReplicaState(1 << 30, Record(1 << 30, 1, False, None))}))
+    halves = [(0, HASH_SPACE // 2), (HASH_SPACE // 2, HASH_SPACE)]
+    assert await engine.purgeable(halves, 1 << 40, 0, 2) == {b"old": 1 << 30}
+
+
 async def test_purgeable_includes_the_ballot_limit_and_excludes_the_expiry_limit(engine: StorageEngine) -> None:
     written = {
         b"promise": ReplicaState(5),
