@@ -140,6 +140,7 @@ class PartitionStream:
                 self._wait_reasons.pop(partition, None)
         except _StreamBlocked as reason:
             self._wait_reasons[partition] = str(reason)
+            self._throttle.note_failed_step()
 
     @property
     def wait_reason(self) -> str:

@@ -33,6 +33,8 @@ BUSY_STEP_ROWS = 32
 
 A batch blocks the event loops and disks of the nodes involved. A batch of this size takes about as long as one write.
 """
+QUICK_STEP_S = 0.5
+"""Batches that were made smaller after a failure grow again while they take less time than this."""
 ONE_STEP_LOAD = 0.25
 """From this load on, a node copies one block at a time. One block is then enough to reach the permitted rate."""
 
@@ -55,6 +57,7 @@ class Throttle:
         self._paused_until_s = float("-inf")
         """The time at which the work done so far is within the rate limits. Concurrent steps share these limits."""
         self._step_duration_s = 0.0
+        self._rows_max: float = STEP_ROWS
         self.share = 1.0
         """This node's fraction of the row rate that rebalancing may use.
 
@@ -77,13 +80,19 @@ class Throttle:
         """
         load = self._traffic.load()
         busy_rows = max(BUSY_STEP_ROWS, self._step_duration_s * self._busy_rows_per_s / 2)
-        return Step(min(int(busy_rows / load), STEP_ROWS) if load else STEP_ROWS, self._now_s())
+        return Step(int(min(busy_rows / load, self._rows_max) if load else self._rows_max), self._now_s())
+
+    def note_failed_step(self) -> None:
+        """Make the next batches smaller. A replica with a slow disk could otherwise time out on every attempt."""
+        self._rows_max = min(max(self._rows_max / 2, BUSY_STEP_ROWS), STEP_ROWS)
 
     async def end_step(self, step: Step, rows: int, size_bytes: int = 0) -> None:
         """Finish a batch of rebalancing work of `rows` and `size_bytes`, and sleep as the rate limits require."""
         now_s = self._now_s()
         took_s = now_s - step.started_s
         self._step_duration_s = min(took_s, 1.5 * self._step_duration_s + 0.001)  # limits the effect of one slow step
+        if took_s < QUICK_STEP_S:
+            self._rows_max = min(1.25 * self._rows_max, STEP_ROWS)
         due_s = max(size_bytes / self.bytes_per_s, self._traffic.load() * rows / self._busy_rows_per_s)
         self._paused_until_s = max(self._paused_until_s, step.started_s) + due_s
         await asyncio.sleep(max(self._paused_until_s - now_s, 0) if due_s else 0)

@@ -44,3 +44,16 @@ async def test_background_work_slows_down_with_client_traffic(
     assert throttle.BUSY_STEP_ROWS <= step.rows <= throttle.STEP_ROWS
     assert step.rows / (moved_s - step.started_s) == pytest.approx(moved_per_s, rel=0.5)
     assert pauses / (now_s() - moved_s) == pytest.approx(scrubbed_per_s, rel=0.2)
+
+
+async def test_transfer_steps_shrink_after_failures_and_grow_again_once_they_are_quick() -> None:
+    pacing = (await form_cluster()).nodes[0].throttle
+    for _ in range(10):
+        pacing.note_failed_step()
+    step = pacing.begin_step()
+    await asyncio.sleep(2 * throttle.QUICK_STEP_S)
+    await pacing.end_step(step, step.rows)
+    assert pacing.begin_step().rows == throttle.BUSY_STEP_ROWS
+    for _ in range(20):
+        await pacing.end_step(pacing.begin_step(), 1)
+    assert pacing.begin_step().rows == throttle.STEP_ROWS
