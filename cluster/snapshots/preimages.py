@@ -112,7 +112,8 @@ class PreimageStore:
         if sum(location[1] for key in changed if (location := self._locations[key])) > SCAN_VALUE_BYTES_MAX:
             return SnapshotRangeReply(None, {})
         preimages = {key: self._preimage(key) for key in changed}
-        overlay(current, preimages, query)
+        if current.ballots:
+            overlay(current, preimages, query)
         return SnapshotRangeReply(current, {key: preimages.get(key) or records[key] for key in current.undecided})
 
     def _preimage(self, key: bytes) -> Record | None:
