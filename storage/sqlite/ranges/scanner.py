@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, size_of, with_ballots
 from kvstore.storage.record import Record
 from kvstore.storage.sqlite.ranges.pieces import (
     Fetch,
@@ -36,6 +36,9 @@ READ_ROWS_MAX = 32_768
 UNDECIDED_MAX = 64
 """A block ends with the piece that takes it over this many undecided records, since each needs a read of its own."""
 
+Part = tuple[KeyRange, RangeBlock | None]
+"""A part of a key range, with its block if all its rows are live."""
+
 
 class RangeScanner:
     """Reads blocks of key ranges. Its owner must tell `cache` about every change to the records table."""
@@ -47,8 +50,38 @@ class RangeScanner:
 
     async def read(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         """Return the block for a query. Raises StorageError."""
-        if query.limit and (dense := await _read_dense_block(fetch, query)) is not None:
-            return dense
+        if not 0 < query.limit <= min(PIECE_ROWS, query.scan_max):
+            return await self._walk(fetch, query)
+        parts, last = await _read_live_parts(fetch, query)
+        live_blocks = [block for _, block in parts if block is not None]
+        if len(live_blocks) == len(parts):
+            block = RangeBlock(last)
+            for live in live_blocks:
+                block.extend(live)
+            return block
+        return await (self._fill_gaps(fetch, query, parts) if live_blocks else self._walk(fetch, query))
+
+    async def _fill_gaps(self, fetch: Fetch, query: RangeQuery, parts: list[Part]) -> RangeBlock:
+        """Return the block for a query that wants rows, and walk only through the parts that have not been read."""
+        block = RangeBlock()
+        remaining = query
+        rest = _behind(query.keys, parts[-1][0])
+        for keys, live in [*parts, (rest, None)]:
+            part = live
+            if part is None or _reaches_limit(_fit_of(part), remaining):
+                part = await self._walk(fetch, replace(remaining, keys=keys))
+            block.extend(part)
+            if part.last is not None:
+                block.last = part.last
+                break
+            fit = _fit_of(part)
+            if _reaches_limit(fit, remaining):  # Keys were written during the walk, so the block's end is not known.
+                return await self._walk(fetch, query)
+            remaining = _reduced(remaining, fit)
+        return block
+
+    async def _walk(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
+        """Return the block for any query, by reading one piece after the other or taking it from the cache."""
         block = RangeBlock()
         keys = query.keys
         last = None
@@ -172,18 +205,16 @@ class RangeScanner:
         return piece
 
 
-async def _read_dense_block(fetch: Fetch, query: RangeQuery) -> RangeBlock | None:
-    """Return the block if the next `limit` rows are all live, which saves searching for its end, and otherwise None."""
-    if query.limit > min(PIECE_ROWS, query.scan_max):
-        return None
+async def _read_live_parts(fetch: Fetch, query: RangeQuery) -> tuple[list[Part], bytes | None]:
+    """Read the next `limit` stored rows as if all were live, which saves searching for the end of the block.
+
+    Return their parts, and the key of the last of those rows, or None if the range has fewer rows.
+    """
     step = DECODED_ROWS if query.wants_rows else query.limit
     ends = await keys_at(fetch, query.keys, [*range(step - 1, query.limit - 1, step), query.limit - 1])
-    block = RangeBlock(ends[-1])
-    for part in await asyncio.gather(*(read_live_block(fetch, span, query) for span in _split(query.keys, ends))):
-        if part is None:
-            return None
-        block.extend(part)
-    return block
+    spans = list(_split(query.keys, ends))
+    blocks = await asyncio.gather(*(read_live_block(fetch, span, query) for span in spans))
+    return list(zip(spans, blocks, strict=True)), ends[-1]
 
 
 def _split(keys: KeyRange, ends: Iterable[bytes | None]) -> Iterator[KeyRange]:
@@ -203,6 +234,16 @@ def _behind(keys: KeyRange, part: KeyRange) -> KeyRange:
 
 def _is_cacheable(query: RangeQuery) -> bool:
     return not query.wants_ballots and not query.wants_fenced_keys
+
+
+def _fit_of(block: RangeBlock) -> Fit:
+    """Return how many records and bytes a block with rows counts toward the limits of a query."""
+    value_bytes = sum(map(size_of, block.rows)) + sum(block.undecided.values())
+    return Fit(None, None, len(block.rows) + len(block.undecided), value_bytes)
+
+
+def _reaches_limit(fit: Fit, query: RangeQuery) -> bool:
+    return fit.records >= query.limit or 0 < query.bytes_max <= fit.value_bytes
 
 
 def _reduced(query: RangeQuery, fit: Fit) -> RangeQuery:

@@ -50,7 +50,7 @@ def random_record(rng, dead_share):
 
 def random_query(rng):
     bounds = rng.choice([(b"", END_OF_KEYS), sorted(rng.sample(KEYS, 2))])
-    limit = rng.choice([0, 0, 1, 7, 500])
+    limit = rng.choice([0, 0, 1, 7, 15, 500])
     dead_until_ms, live_after_ms = sorted(rng.choices([0, 10, 20, 30], k=2))
     return RangeQuery(
         KeyRange(*bounds, reverse=rng.random() < 0.5),
