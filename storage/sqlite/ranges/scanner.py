@@ -97,9 +97,10 @@ class RangeScanner:
             if cached is None:
                 pieces, fit = await self._read_span(fetch, span, query, expects_dead=is_in_dead_run)
                 rows_read += sum(piece.block.scanned for piece in pieces)
-                is_in_dead_run = fit.first is None
                 block.last = fit.last
                 query = _reduced(query, fit)
+            # A short span says nothing about the next one. In a queue, it is the range that has been purged.
+            is_in_dead_run = cached is None and any(one.is_dead and one.block.scanned >= PIECE_ROWS for one in pieces)
             for piece in pieces:
                 block.extend(piece.block)
                 last = (piece.first_key if keys.reverse else piece.last_key) or last
@@ -201,7 +202,9 @@ class RangeScanner:
                 self._expects_permanent = piece.is_permanent
         finally:
             if interval is not None:
-                self.cache.store(interval, piece, reverse=span.reverse)
+                # A listing can use only a dead piece. Another one would keep it from caching the dead rows in the span.
+                is_useful = piece is not None and (piece.is_dead or not query.limit)
+                self.cache.store(interval, piece if is_useful else None, reverse=span.reverse)
         return piece
 
 

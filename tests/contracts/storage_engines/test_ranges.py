@@ -158,6 +158,25 @@ async def test_count_notices_each_other_kind_of_row_among_values_without_a_ttl(d
     assert comparable(await database.read_range(query)) == comparable(expected_block(records, query))
 
 
+async def test_consumer_of_a_queue_reads_few_rows_after_a_purge(database, monkeypatch):
+    monkeypatch.setattr(scanner, "PIECE_ROWS", 32)
+    monkeypatch.setattr(summary_cache, "ROWS_MIN", 4)
+    monkeypatch.setattr(summary_cache, "JOINED_ROWS_MAX", 32)
+    await write(
+        database, {key: Record(n + 1, n + 1, False, b"value" if n >= 90 else None) for n, key in enumerate(KEYS)}
+    )
+    query = RangeQuery(ALL_KEYS, 1, wants_rows=True)
+    await database.read_range(query)
+    await database.write(StorageBatch(drop=set(KEYS[:31])))
+    query = replace(query, watermarks=(33,))
+    await database.read_range(query)
+    rows_read = count_rows_read(monkeypatch)
+    for number in range(90, 130, 5):
+        await write(database, dict.fromkeys(KEYS[number : number + 5], Record(999, 999, False, None)))
+        assert [row.key for row in (await database.read_range(query)).rows] == [KEYS[number + 5]]
+    assert sum(rows_read) < 2 * 40
+
+
 async def test_scrub_replaces_an_updated_summary_that_hides_a_lost_row(database, tmp_path):
     await write(database, {key: Record(1, 1, False, b"value") for key in KEYS})
     await database.read_range(RangeQuery(ALL_KEYS))
