@@ -21,8 +21,8 @@ from kvstore.storage.sqlite.pragmas import apply_settings
 from kvstore.storage.sqlite.read_connection import read_only_uri
 from kvstore.storage.sqlite.rows import decode_text, state_of
 
-EXPECTED_S_PER_KEY = 0.000_1
-"""The time that a lookup may take per key without counting as slow. It is about one random read from a fast SSD."""
+EXPECTED_S_PER_KEY = 0.000_05
+"""The time that a lookup may take per key without counting as slow. It is less than one random read from an SSD."""
 DELAY_SHARE_MAX = 0.1
 """The largest fraction of its time that the event loop may lose to slow lookups in the long run."""
 DELAY_BURST_S = 0.02

@@ -42,7 +42,7 @@ async def test_inline_lookup_returns_the_latest_states_or_declines(
     assert engine.try_load([b"row"]) is None
 
 
-@pytest.mark.parametrize(("lookup_s", "expected"), [(0.000_05, range(1_000, 1_001)), (0.01, range(5, 15))])
+@pytest.mark.parametrize(("lookup_s", "expected"), [(0.000_03, range(1_000, 1_001)), (0.01, range(5, 15))])
 async def test_slow_lookups_take_about_a_tenth_of_the_time(tmp_path: Path, lookup_s: float, expected: range) -> None:
     """A request arrives every millisecond, and the clock advances by `lookup_s` during each query."""
     now_s = 0.0
