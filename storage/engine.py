@@ -336,10 +336,11 @@ class StorageEngine(Protocol):
         rows are left to the background corruption check.
         """
 
-    async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
+    async def estimate_size(self, start: int, end: int, *, may_wait: bool = False) -> tuple[int, int]:
         """Return the number of values with key hashes in [start, end), and the total bytes of their keys and values.
 
-        For a large range, both numbers are extrapolated from the first rows.
+        For a large range, both numbers are extrapolated from the first rows. With `may_wait`, the engine may take a
+        second longer in order not to delay concurrent writes.
         """
 
     async def expiring(

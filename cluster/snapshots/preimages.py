@@ -243,7 +243,7 @@ class SnapshotPreimages:
         """
         services = self._services
         sample = next(filter(services.holds_partition, range(services.trees.partitions)), 0)
-        values, _ = await services.engine.estimate_size(*services.trees.partition_bounds(sample))
+        values, _ = await services.engine.estimate_size(*services.trees.partition_bounds(sample), may_wait=True)
         return SnapshotAck(values * services.trees.partitions)
 
     async def _read(self, store: PreimageStore, request: ReadSnapshot | ReadSnapshotRange) -> PeerReply:

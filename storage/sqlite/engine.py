@@ -185,10 +185,11 @@ class SqliteEngine:
         table.
         """
         reader = self._usable_reader()
-        if not len(self._journal):
-            return await reader.load(keys, values=values)
-        found, rest = self._load_journalled(keys)
-        return {**found, **(await reader.load(rest, values=values) if rest else {})}
+        found, rest = self._load_journalled(keys) if len(self._journal) else ({}, keys)
+        loaded = await reader.load(rest, values=values) if rest else {}
+        if CorruptState in map(type, loaded.values()):
+            self._ranges.cache.clear()  # A summary cannot be updated when the corrupt row is replaced.
+        return {**found, **loaded}
 
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
         """Return the committed state of each key without using a thread, or None if `load` must be used instead."""
@@ -306,11 +307,11 @@ class SqliteEngine:
         await self.flush_journal()
         return await self._usable_reader().rows(start, end, after, limit)
 
-    async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
+    async def estimate_size(self, start: int, end: int, *, may_wait: bool = False) -> tuple[int, int]:
         """Flush journalled writes to the table, then estimate the number and size of the values in a range of key
         hashes.
         """
-        await self._flusher.flush_gradually()
+        await (self._flusher.flush_gradually() if may_wait else self.flush_journal())
         return await self._usable_reader().estimate_size(start, end)
 
     async def expiring(
@@ -364,6 +365,7 @@ class SqliteEngine:
             await self._preparer.refresh_updated()
         page = await scrub_step(self._usable_reader().fetch_uncached, after, limit, pause)
         if page.corrupt:
+            self._ranges.cache.clear()
             await self.flush_journal()
             page = await scrub_step(self._usable_reader().fetch_uncached, after, limit, pause)
         return page

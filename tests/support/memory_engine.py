@@ -277,7 +277,7 @@ class MemoryEngine:
         rows = [_summarize(key, self.directory.states[key]) for _, key in positions[:limit]]
         return RowPage(rows, complete=len(positions) <= limit)
 
-    async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
+    async def estimate_size(self, start: int, end: int, *, may_wait: bool = False) -> tuple[int, int]:
         self._check_usable()
         records = {key: state.record for key, state in self.directory.states.items() if start <= hash_of(key) < end}
         sizes = [

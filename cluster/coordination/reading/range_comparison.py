@@ -140,7 +140,9 @@ def _may_depend_on_omitted_record(chosen: int | None, highest: int, query: Range
     """
     if not query.watermarks or highest <= NONE:
         return False
-    return chosen == NONE and query.dead_until_ms > 0 if is_strong else highest <= max(query.watermarks)
+    if is_strong:
+        return chosen == NONE and query.dead_until_ms > 0
+    return highest <= max(query.watermarks)
 
 
 def _keys_to_compare(blocks: Blocks, topology: Topology) -> set[bytes]:

@@ -95,7 +95,7 @@ class PageBoundaries:
 async def merge_listings(source: Pages, target: Pages) -> AsyncGenerator[list[KeyPair]]:
     """Match up the sorted key listings of a copy's source and target, and yield each key with both of its states.
 
-    Keys are yielded in chunks that fit into one batch request. Only one page of each listing is held in memory.
+    Keys are yielded in chunks that fit into one batch request. Only a few pages of each listing are held in memory.
     """
     wanted = deque[KeyState]()
     found = deque[KeyState]()

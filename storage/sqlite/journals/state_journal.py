@@ -104,7 +104,10 @@ class CommitPlan(msgspec.Struct, gc=False):
     direct: list[tuple[bytes, ReplicaState]]
     """The new key states that bypass the journal and are written directly to the records table, in key order."""
     flushed: list[tuple[bytes, ReplicaState]]
-    """The key states from earlier commits that this transaction copies from the journal to the records table."""
+    """The key states from earlier commits that this transaction copies from the journal to the records table.
+
+    They are in key order, and no key occurs twice.
+    """
     flush_progress: int
     """The number of keys that this transaction completes in the ongoing flush of the journal to the records table."""
     obsolete_up_to: int
@@ -269,7 +272,7 @@ class StateJournal:
             keys = self._flush_keys[self._flush_position : self._flush_position + step]
             plan.flush_progress = len(keys)
             flushing = self._flushing
-            plan.flushed = [(key, flushing[key]) for key in keys if key in flushing]
+            plan.flushed = [(key, flushing[key]) for key in dict.fromkeys(keys) if key in flushing]
             if self._flush_position + len(keys) == len(self._flush_keys):
                 plan.obsolete_up_to = self._flush_boundary
                 plan.clears_journal = self._flush_boundary == self.last and not encoded

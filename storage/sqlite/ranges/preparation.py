@@ -142,7 +142,8 @@ class SummaryPreparer:
             query = RangeQuery(
                 keys, 0, 0, rows_left, slices=self.slices, dead_until_ms=UNLIMITED, live_after_ms=UNLIMITED
             )
-            block = await self._read_range(query, None if flushes_journal else 0)
+            as_of_commit = None if flushes_journal else 0  # A read as of commit 0 needs nothing from the journal.
+            block = await self._read_range(query, as_of_commit)
             if block.last is None:
                 break
             rows_left -= block.scanned

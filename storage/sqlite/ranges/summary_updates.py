@@ -18,7 +18,7 @@ import msgspec
 
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.keyspace import HASH_BITS, hashes_of
-from kvstore.storage.ranges import DIGEST_PRIMES, UNLIMITED, RangeBlock
+from kvstore.storage.ranges import DIGEST_PRIMES, EMPTY_SUMMARY, UNLIMITED, RangeBlock
 from kvstore.storage.record import INTENT_TYPE, ReplicaState
 from kvstore.storage.sqlite.ranges.pieces import HAS_VALUE, IS_TOMBSTONE, Piece
 from kvstore.storage.sqlite.ranges.summary_cache import Interval, SummaryCache
@@ -30,7 +30,7 @@ _NO_VALUE = -1
 _UNDECIDED = -2
 
 Writes = Sequence[tuple[bytes, ReplicaState]]
-"""The keys and the new states of rows, in key order."""
+"""The keys and the new states of rows, in key order. No key occurs twice."""
 _Row = tuple[int, int, int]
 """A row's key hash, its ballot, and the expiry time of its value, or else _NO_VALUE or _UNDECIDED."""
 _decode_old_rows = msgspec.json.Decoder(list[tuple[int, int, int, int]]).decode
@@ -134,6 +134,9 @@ def _updated_piece(change: _Change) -> Piece | None:
     block.extend(piece.block)
     block.extend(added.block)
     for number, summary in removed.block.summaries.items():
+        _, _, live, _ = summary
+        if live > piece.block.summaries.get(number, EMPTY_SUMMARY)[2]:
+            return None  # A replaced row has become corrupt since the summary was read.
         block.add_summary(number, (-term for term in summary))
     first_key = change.writes[0][0]
     last_key = change.writes[-1][0]

@@ -177,6 +177,33 @@ async def test_consumer_of_a_queue_reads_few_rows_after_a_purge(database, monkey
     assert sum(rows_read) < 2 * 40
 
 
+async def test_key_that_enters_the_journal_twice_changes_a_summary_once(database):
+    records = dict.fromkeys(KEYS, Record(1, 1, False, None)) | {KEYS[-1]: Record(1, 1, False, b"live")}
+    await write(database, records)
+    query = RangeQuery(ALL_KEYS)
+    await database.read_range(query)
+    for ballot, value in enumerate([b"small", b"large enough to bypass the journal" * 100, None], 2):
+        changed = dict.fromkeys(KEYS[10:20], Record(ballot, ballot, False, value))
+        await write(database, changed)
+    assert comparable(await database.read_range(query)) == comparable(expected_block(records | changed, query))
+
+
+@pytest.mark.parametrize("is_noticed", [True, False])
+async def test_replacing_a_corrupt_row_leaves_no_wrong_summary(database, tmp_path, is_noticed):
+    records = dict.fromkeys(KEYS, Record(1, 1, False, b"expired", "", 10))
+    await write(database, records)
+    query = RangeQuery(ALL_KEYS, dead_until_ms=20, live_after_ms=20)
+    await database.read_range(query)
+    with closing(sqlite3.connect(next(tmp_path.glob("*.db")), isolation_level=None)) as other:
+        column = "ballot" if is_noticed else "expires_at_ms"
+        other.execute(f"UPDATE records SET {column} = 1000 WHERE key = ?", (KEYS[9],))
+    if is_noticed:
+        await database.load([KEYS[9]])
+    changed = {KEYS[9]: Record(2, 2, False, b"live")}
+    await write(database, changed)
+    assert comparable(await database.read_range(query)) == comparable(expected_block(records | changed, query))
+
+
 async def test_scrub_replaces_an_updated_summary_that_hides_a_lost_row(database, tmp_path):
     await write(database, {key: Record(1, 1, False, b"value") for key in KEYS})
     await database.read_range(RangeQuery(ALL_KEYS))
