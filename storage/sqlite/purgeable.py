@@ -9,10 +9,8 @@ compete with the event loop for the GIL once for each key.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Sequence
 
-from kvstore.storage.engine import StorageError
 from kvstore.storage.keyspace import hashes_of
 from kvstore.storage.sqlite.indexes import IS_DUE_FOR_PURGE, MAY_BE_PURGED
 from kvstore.storage.sqlite.integrity import ABSENT, header_checksums
@@ -32,7 +30,7 @@ _PURGEABLE_ROWIDS = f"SELECT count(*), group_concat(id) FROM ({PURGEABLE})"
 _NUMBERS = ("place", "checksum", "promised", "ballot", "origin", "weak", "expires_at_ms", "value_checksum")
 _HEADERS = f"""SELECT group_concat(hex(key)), group_concat(' ' || hex(content_type)),
     group_concat(ifnull(length(value), {ABSENT})),
-    {", ".join(f"group_concat(CAST({column} AS INTEGER))" for column in _NUMBERS)}
+    {", ".join(f"group_concat(CAST(coalesce(+{column}, 0) AS INTEGER))" for column in _NUMBERS)}
     FROM records AS due NOT INDEXED
     WHERE typeof(key) = 'blob' AND rowid = +(SELECT rowid FROM records WHERE key = due.key) AND """
 """The start of a query for _ballots_of_intact_rows().
@@ -83,14 +81,7 @@ def _ballots_of_intact_rows(result: SqlRow) -> dict[bytes, int]:
     keys = list(map(bytes.fromhex, result[0].split(",")))
     types = list(map(bytes.fromhex, result[1].split(",")))
     sizes, hashes, checksums, promises, ballots, versions, weak, expiries, value_checksums = map(numbers_of, result[2:])
-    try:
-        computed = header_checksums(
-            keys, promises, ballots, versions, weak, types, expiries, None, value_checksums, sizes
-        )
-        rows = zip(keys, ballots, checksums, computed, hashes, hashes_of(keys), strict=True)
-        return {key: ballot for key, ballot, stored, actual, stored_hash, key_hash in rows
-                if stored == actual and stored_hash == key_hash}  # fmt: skip
-    except (ValueError, struct.error) as error:  # A column is NULL, so the lists have different lengths.
-        raise StorageError(
-            "Corrupt row: tombstones cannot be purged until the background check for corruption has repaired it."
-        ) from error
+    computed = header_checksums(keys, promises, ballots, versions, weak, types, expiries, None, value_checksums, sizes)
+    rows = zip(keys, ballots, checksums, computed, hashes, hashes_of(keys), strict=True)
+    return {key: ballot for key, ballot, stored, actual, stored_hash, key_hash in rows
+            if stored == actual and stored_hash == key_hash}  # fmt: skip

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from operator import attrgetter
 
 from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
+from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import READ_BACK, Compute, Merge, ReadBack, is_plain_put, is_unconditional_put
@@ -18,7 +19,7 @@ from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import ReplicaState
 
 BULK_WRITES_MIN = 16
-"""A primary treats writes as part of a bulk job if one request has brought it at least this many."""
+"""Writes count as a bulk job if at least this many start together, and each is from a batch of at least this many."""
 _key_of = attrgetter("key")
 
 
@@ -68,10 +69,13 @@ class FastPathRules:
         is_owner = self.may_use_ballot(key, NONE + 1, topology, change)
         return is_owner and self.unprepared.may_skip_prepare(request, ballot, own)
 
-    def split_bulk_puts(self, writes: list[PendingWrite]) -> tuple[list[PendingWrite], list[PendingWrite]]:
+    def split_bulk_puts(
+        self, writes: list[PendingWrite], queues: Mapping[bytes, KeyQueue | None]
+    ) -> tuple[list[PendingWrite], list[PendingWrite]]:
         """Split writes into the puts and deletes of a bulk job that may skip the Paxos prepare phase, and all others.
 
-        A key that remembers request ids or fencing tokens is left to the others, which can carry them over in full.
+        A key that remembers request ids or fencing tokens is left to the others, which can carry them over in full. So
+        is a key for which further writes wait in `queues`, because those writes can then share one proposal.
         """
         if len(writes) < BULK_WRITES_MIN or not self._contention.is_quiet():
             return [], writes
@@ -83,6 +87,7 @@ class FastPathRules:
             is_bulk = (
                 len(write.batch.changes) >= BULK_WRITES_MIN
                 and is_plain_put(write.change)
+                and queues[write.key] is None
                 and (own is None or was_last_proposer(own))
                 and (record is None or (record.requests is None and record.fences is None))
             )

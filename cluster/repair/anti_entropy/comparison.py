@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -58,6 +59,9 @@ CONCURRENT_RUNS = 4
 """The maximum number of ranges of hash tree leaves that are compared with one peer at the same time."""
 RECHECK_DELAY_S = 0.25
 """The delay between two checks of the hash tree leaves. Most writes that were in flight arrive within this time."""
+PURGE_WAIT_S = 2.0
+"""How long a comparison waits for a partition's purge. After that, the partition is left to the next comparison."""
+STILL_PURGING = Unhealthy("the partition's tombstones are being purged")
 LEAF_CHECKS_MAX = 5
 """The maximum number of times that anti-entropy checks a differing hash tree leaf before it lists the leaf's rows.
 
@@ -196,12 +200,21 @@ class ReplicaComparer:
         services = self._services
         operations = services.replica.partitions
         watermarks = services.watermarks.gc_watermarks
-        while True:
-            await operations.wait_for_purge(partition)
+        while await self._has_purge_ended(partition):
             watermark = watermarks.get(partition)
             reply = await session.compare(CompareLeaves(partition, pack(services.trees.leaf_sums(partition))))
             if session.should_stop or (watermarks.get(partition) == watermark and not operations.is_purging(partition)):
                 return reply
+        return STILL_PURGING
+
+    async def _has_purge_ended(self, partition: int) -> bool:
+        """Wait briefly for the partition's purge, and return True if there is none any more."""
+        operations = self._services.replica.partitions
+        if operations.is_purging(partition):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PURGE_WAIT_S):
+                    await operations.wait_for_purge(partition)
+        return not operations.is_purging(partition)
 
     async def _compare_rows(
         self, session: PeerSession, leaves: Iterable[int], watermark: int, found: list[Difference]
@@ -258,8 +271,10 @@ class ReplicaComparer:
             commits.on_durable(commits.ticket, partial(respond, token, reply))
 
     async def _handle_after_purge(self, request: CompareLeaves, respond: Respond, token: int) -> None:
-        await self._services.replica.partitions.wait_for_purge(request.partition)
-        self.handle(request, respond, token)
+        if await self._has_purge_ended(request.partition):
+            self.handle(request, respond, token)
+        else:
+            respond(token, STILL_PURGING)
 
     def _rejection_reason(self, request: CompareRequest) -> str | None:
         """Return why this node cannot serve a comparison request, or None. Raises ValueError if it is malformed."""

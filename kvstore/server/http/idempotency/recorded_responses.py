@@ -84,6 +84,9 @@ def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
     bulk_runs: set[_IdempotentRun] = set()
     """The batches with generated idempotency keys that are in progress."""
 
+    def is_bulk_load(run: _IdempotentRun) -> bool:
+        return run in bulk_runs and any(other.key != run.key for other in bulk_runs)
+
     async def serve_once(context: RequestContext) -> Response:
         if not has_key(context) or context.request.method in ("GET", "HEAD"):
             return await serve(context)
@@ -97,7 +100,7 @@ def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
             if context.params.idempotency == "auto":
                 bulk_runs.add(run)
         try:
-            return await run.claim() or await run.run_and_record(serve, lambda: run in bulk_runs and len(bulk_runs) > 1)
+            return await run.claim() or await run.run_and_record(serve, partial(is_bulk_load, run))
         finally:
             bulk_runs.discard(run)
 

@@ -117,6 +117,16 @@ async def test_bulk_puts_use_fresh_ballots_and_prepare_none(monkeypatch: pytest.
     assert isinstance(recorded[0][1], PrepareMany)
 
 
+async def test_bulk_puts_that_wait_for_the_same_keys_share_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, keys = await with_new_keys()
+    monkeypatch.setattr(fast_path_rules, "BULK_WRITES_MIN", COUNT)
+    await asyncio.sleep(QUIET_PERIOD_S + 1)
+    recorded = record_requests(cluster)
+    batches = await asyncio.gather(*(put_batch(cluster, keys, b"%d" % number) for number in range(30)))
+    assert {type(outcome) for outcomes in batches for outcome in outcomes.values()} == {WriteOk}
+    assert len(batched_accepts(recorded)) <= 2 * 4 * COUNT  # Each of two peers gets at most four rounds.
+
+
 async def test_bulk_puts_prepare_first_while_another_node_sends_weak_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, keys = await with_new_keys()
     monkeypatch.setattr(fast_path_rules, "BULK_WRITES_MIN", 2)
