@@ -60,12 +60,13 @@ class OperationSummary(Struct):
 
 def parse_batch(body: bytes) -> Sequence[ReceivedOperation]:
     """Return the operations of a batch, which are not validated yet. Raises BadRequest (bad-json or too-large)."""
-    decoded = _parse_fast(body) if len(body) <= FAST_PARSE_BYTES_MAX else None
+    if len(body) <= FAST_PARSE_BYTES_MAX and (decoded := _parse_fast(body)) is not None:
+        validation.operations(len(decoded))
+        return decoded
     outline = outline_of(body)
-    operations = decode_json(body, RawBatchBody).operations if decoded is None else decoded
+    operations = decode_json(body, RawBatchBody).operations
     validation.operations(len(operations))
-    if decoded is None:
-        reject_duplicate_fields(outline)
+    reject_duplicate_fields(outline)
     return operations
 
 
