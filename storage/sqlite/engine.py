@@ -53,6 +53,11 @@ from kvstore.storage.sqlite.writer import SqliteWriter
 
 T = TypeVar("T")
 
+ESTIMATE_FLUSH_S = 1.0
+"""How long a size estimate that may wait leaves the journal flush to other transactions.
+
+A snapshot waits for this estimate, and leaves out a replica that replies two seconds later than the others.
+"""
 PAGE_CACHE_BYTES_MAX = 32 * 1024 * 1024
 """The total size of SQLite's page caches: half for the writer and half for the readers.
 
@@ -95,6 +100,7 @@ class SqliteEngine:
             self._ranges,
             partial(SqliteEngine.read_range, self),
             lambda *query: self._usable_reader().fetch_step(*query),
+            lambda within_s: self._flusher.flush_gradually(within_s),  # noqa: PLW0108 - open() replaces the flusher
         )
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""
@@ -276,8 +282,8 @@ class SqliteEngine:
             is_behind = journal.flushed_up_to < last_entry
             return is_behind and (keys is None or journal.may_change_range(keys.start, keys.end))
 
-        # Even a flush without work keeps the next writes out of the journal, which would not help a snapshot.
-        if not journal.is_write_blocked and (as_of_commit is None or is_needed()):
+        # Even a flush without work keeps the next writes out of the journal, and so makes them slower.
+        if not journal.is_write_blocked and (is_needed() or (keys is None and as_of_commit is None)):
             with contextlib.suppress(RetryableWriteError):
                 await self._flusher.flush(is_needed)
 
@@ -311,7 +317,7 @@ class SqliteEngine:
         """Flush journalled writes to the table, then estimate the number and size of the values in a range of key
         hashes.
         """
-        await (self._flusher.flush_gradually() if may_wait else self.flush_journal())
+        await (self._flusher.flush_gradually(ESTIMATE_FLUSH_S) if may_wait else self.flush_journal())
         return await self._usable_reader().estimate_size(start, end)
 
     async def expiring(

@@ -28,11 +28,6 @@ The work that a bulk load leaves behind then does not slow down the listings and
 """
 IDLE_S = 0.02
 """A background flush commits transactions of its own only if nothing else was committed for this long."""
-GRADUAL_FLUSH_S = 1.0
-"""How long a gradual flush leaves its work to other transactions, before it commits its own at full speed.
-
-A snapshot waits for this flush, and leaves out a replica that replies two seconds later than the others.
-"""
 JITTER_MIN = 0.6
 """The lower bound of a per-node random factor that scales how often journalled writes are flushed to the table.
 
@@ -81,16 +76,16 @@ class JournalFlusher:
                 if journal.is_flushing and journal.flushed_up_to < last:
                     await (commit or self._commit)(StorageBatch())
 
-    async def flush_gradually(self) -> None:
+    async def flush_gradually(self, within_s: float) -> None:
         """Flush the states that are in the journal now, for a caller that can wait.
 
         On a busy node, flush() would delay every write until it is done. This method first lets those writes copy the
-        rows, a few at a time.
+        rows, a few at a time. After `within_s` it commits transactions of its own at full speed.
         """
         journal = self._journal
         last = journal.last
         now_s = asyncio.get_running_loop().time
-        deadline_s = now_s() + GRADUAL_FLUSH_S
+        deadline_s = now_s() + within_s
         while journal.flushed_up_to < last and now_s() < deadline_s and not journal.is_write_blocked:
             journal.request_flush()
             await self._flush_while_idle()

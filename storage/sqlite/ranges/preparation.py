@@ -28,6 +28,8 @@ QUIET_S = 0.2
 """Scattered keys are summarized once no further key has been deleted or given a TTL for this long."""
 ROWS_PER_KEY = 2
 """The most rows that are read for each key that was deleted or given a TTL."""
+FLUSH_S = 5.0
+"""How long other transactions may take to flush the journal for a summary. A forced flush would delay every write."""
 GROWTH_FACTOR = 1.25
 """While scattered writes go on, their range is summarized again each time their number has grown by this factor."""
 GROWN_ROWS_MAX = 32_768
@@ -58,9 +60,17 @@ class SummaryPreparer:
     """Follows the committed writes, and caches the summaries of ranges that may have filled with dead keys."""
 
     def __init__(
-        self, scanner: RangeScanner, read_range: Callable[[RangeQuery, int | None], Awaitable[RangeBlock]], fetch: Fetch
+        self,
+        scanner: RangeScanner,
+        read_range: Callable[[RangeQuery, int | None], Awaitable[RangeBlock]],
+        fetch: Fetch,
+        flush_gradually: Callable[[float], Awaitable[None]],
     ) -> None:
-        """`read_range` is the engine's method of that name, which reads through `scanner`."""
+        """`read_range` is the engine's method of that name, which reads through `scanner`.
+
+        `flush_gradually` is the JournalFlusher's method of that name.
+        """
+        self._flush_gradually = flush_gradually
         self._scanner = scanner
         self._read_range = read_range
         self._fetch = fetch
@@ -134,6 +144,8 @@ class SummaryPreparer:
 
         With `stops_for_writes`, give up and return False if the writes resume, so that the reads do not slow them.
         """
+        if flushes_journal:
+            await self._flush_gradually(FLUSH_S)
         keys = writes.keys
         rows_left = ROWS_PER_KEY * writes.count
         while rows_left > 0:
@@ -142,8 +154,7 @@ class SummaryPreparer:
             query = RangeQuery(
                 keys, 0, 0, rows_left, slices=self.slices, dead_until_ms=UNLIMITED, live_after_ms=UNLIMITED
             )
-            as_of_commit = None if flushes_journal else 0  # A read as of commit 0 needs nothing from the journal.
-            block = await self._read_range(query, as_of_commit)
+            block = await self._read_range(query, 0)  # A read as of commit 0 does not flush the journal.
             if block.last is None:
                 break
             rows_left -= block.scanned

@@ -281,10 +281,10 @@ async def test_single_write_flushes_only_a_few_rows(tmp_path: Path) -> None:
 async def test_size_estimate_leaves_the_flush_to_other_writes_until_its_time_is_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gradual_flush_s: float
 ) -> None:
-    monkeypatch.setattr("kvstore.storage.sqlite.journals.flusher.GRADUAL_FLUSH_S", gradual_flush_s)
+    monkeypatch.setattr("kvstore.storage.sqlite.engine.ESTIMATE_FLUSH_S", gradual_flush_s)
     engine = await open_engine(tmp_path)
     await engine.write(StorageBatch(MANY_STATES))
-    estimate = asyncio.ensure_future(engine.estimate_size(0, 1 << 32))
+    estimate = asyncio.ensure_future(engine.estimate_size(0, 1 << 32, may_wait=True))
     await asyncio.sleep(0)
     async with engine._write_turn:  # A forced flush has queued its transaction by now, and a gradual flush has not.
         assert await count_table_rows(tmp_path) == (0 if gradual_flush_s else len(MANY_STATES))

@@ -15,7 +15,7 @@ BUSY_REQUESTS_PER_S = 400
 """A node is busy from this rate of single requests, which is about a fifth of what a small node can serve."""
 WINDOW_S = 0.25
 """The shortest time over which the rate of single requests is measured."""
-PAUSE_SHARE = 2.0
+PAUSE_SHARE = 3.0
 """The pause after a step, as a multiple of the time that the step took."""
 PAUSE_S_MAX = 0.1
 """The longest pause. A step that took longer was mostly waiting, for example for a slow replica."""
