@@ -1,7 +1,7 @@
 """The coordinator, which executes a client's request on whichever node received that request.
 
     strong write               the key's primary proposes it              writing/primary.py, writing/forwarding.py
-    ... with `is_sole_writer`  this node proposes it, if it is a replica  writing/primary.py
+    write by a sole writer     this node proposes it, if it is a replica  writing/primary.py
     weak or eventual write     one accept round, sent by this node        writing/weak_writes.py
     read                       one round of reads, sent by this node      reading/key_reader.py
     write with fencing token   the token is checked, then as above        granted_fences.py

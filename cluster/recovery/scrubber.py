@@ -24,7 +24,10 @@ INDEX_STEP_ROWS = 64
 ROWS_PER_S = 5_000
 """The maximum number of rows that the scrubber checks per second on an idle node. This takes a tenth of a core."""
 BUSY_ROWS_PER_S = 500
-"""The same limit for a node that is busy with client requests. A pass over a million rows then takes 40 minutes."""
+"""The maximum number of rows that the scrubber checks per second on a node that is busy with client requests.
+
+A pass over a million rows then takes about 40 minutes.
+"""
 log = structlog.get_logger()
 
 

@@ -184,7 +184,8 @@ class Primary:
         """Start writes that have the same replicas, each with as few Paxos round trips as is safe."""
         available = vote_counter(writes, topology)(alive)
         if available < topology.n:
-            self.contention.note_other_proposer()  # This also rules out bulk writes, which need no quorum check then.
+            # This also sends every write to _propose_each(), so _propose_bulk() need not check for a quorum.
+            self.contention.note_other_proposer()
         bulk_writes, others = self._rules.split_bulk_puts(self._startable(writes), self.queues)
         if bulk_writes:
             self._propose_bulk(bulk_writes, alive, topology)

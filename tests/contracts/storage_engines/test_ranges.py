@@ -190,7 +190,7 @@ async def test_key_that_enters_the_journal_twice_changes_a_summary_once(database
 
 @pytest.mark.parametrize("is_noticed", [True, False])
 async def test_replacing_a_corrupt_row_leaves_no_wrong_summary(database, tmp_path, is_noticed):
-    records = dict.fromkeys(KEYS, Record(1, 1, False, b"expired", "", 10))
+    records = dict.fromkeys(KEYS, Record(1, 1, False, b"value", "", 0 if is_noticed else 10))
     await write(database, records)
     query = RangeQuery(ALL_KEYS, dead_until_ms=20, live_after_ms=20)
     await database.read_range(query)
