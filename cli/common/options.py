@@ -194,11 +194,11 @@ class ParsedType(click.ParamType):  # type: ignore[type-arg]  # generic from cli
 
 
 def _parse_key(text: str) -> str:
-    """Check that a key is valid UTF-8. The node checks all other rules for keys."""
+    """Check that a key or a part of a key is valid UTF-8. The node checks all other rules for keys."""
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise ValueError("a key must be valid UTF-8 text") from None
+        raise ValueError("the text must be valid UTF-8") from None
     return text
 
 

@@ -45,7 +45,8 @@ def test_list_command_with_bounds_order_and_delimiter(cli: RunCommand, db: Clien
     arguments = ("list", key, "--start", f"{key}b", "--end", f"{key}d", "--reverse", "--delimiter", "/")
     plain, subtree = cli(*arguments).json()["keys"]
     assert (plain["key"], subtree) == (f"{key}c", {"key": f"{key}b/", "is_prefix": True})
-    assert cli(*arguments, "-o", "table").out.decode().splitlines()[-1].split("b/")[1].split()[0] == "yes"
+    last_row = cli(*arguments, "-o", "table").out.decode().splitlines()[-1]
+    assert last_row.partition(f"{key}b/")[2].split()[0] == "yes"
     assert cli(*arguments, "--after", f"{key}c").json()["keys"] == [subtree]
     assert cli("list", key, "--delimiter", "/", "--after", f"{key}b/", "--limit", "1").json()["keys"] == [plain]
 

@@ -95,3 +95,17 @@ async def test_only_a_bulk_load_responds_before_the_response_is_stored(
 
     for name, first in zip("ab", await asyncio.gather(*posts), strict=True):
         assert (await post(name)).json == first.json
+
+
+async def test_only_a_generated_key_is_recorded_without_asking_the_primary(
+    node: HttpNode,
+) -> None:
+    async def sole_writers(query: str, name: str) -> list[bool]:
+        node.backend.calls.clear()
+        batch = {"operations": [{"op": "put", "key": "k", "value": "v"}]}
+        await node.request("POST", "/v1/batch" + query, json=batch, headers={"Idempotency-Key": name})
+        writes = [request for request in node.backend.requests if isinstance(request, WriteRequest)]
+        return [write.is_sole_writer for write in writes if write.key.startswith(b"\0")]
+
+    assert await sole_writers("?idempotency=auto", "generated") == [True, True]
+    assert await sole_writers("", "chosen") == [False, False]

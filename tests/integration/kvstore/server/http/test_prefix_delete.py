@@ -58,3 +58,13 @@ async def test_failed_listing_reports_that_nothing_was_deleted(node: HttpNode, n
         problem = (await failing.request("DELETE", "/v1/kv?prefix=p/")).json
         assert problem["code"] == code
         assert "Nothing was deleted." in problem["detail"]
+
+
+async def test_pages_grow_up_to_their_limit_while_they_are_quick(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"LIST_LIMIT_MAX": 2, "PAGE_KEYS_MAX": 8, "PAGE_S": 1e6, "PAGE_TIMEOUT_FRACTION": 1e6}.items():
+        monkeypatch.setattr(prefixes, name, value)
+    assert (await node.request("DELETE", "/v1/kv?prefix=p/&timeout=30s")).json == {"deleted": 25}
+    # The second page is requested before the first has been deleted.
+    assert [call[1].limit for call in node.backend.calls if call[0] == "list"] == [2, 2, 8, 8, 8]
