@@ -23,6 +23,8 @@ The limit is that of a DNS label, which is short enough for an HTTP header to li
 """
 HOST_CHARACTERS_MAX = 253
 """The maximum length of a host name in DNS."""
+DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002, 7003))
+"""The addresses at which `kvstore dev` starts its nodes by default."""
 
 _NAME_FIRST = frozenset("abcdefghijklmnopqrstuvwxyz0123456789")
 _NAME_REST = _NAME_FIRST | frozenset(".-")

@@ -9,13 +9,13 @@ from kvstore.backends.arguments import to_seconds
 from kvstore.backends.credentials import Credentials, File
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import store_for_address
+from kvstore.client.stores import resolve_address, store_for_address
 from kvstore.client.sync_client import Client
 from kvstore.values import Consistency
 
 
 def connect(
-    endpoints: str | Iterable[str],
+    endpoints: str | Iterable[str] | None = None,
     *,
     timeout: float = TIMEOUT_S,
     consistency: Consistency | None = None,
@@ -35,7 +35,9 @@ def connect(
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
-            `etcd://HOST,HOST` for etcd (see docs/guides/engines.md).
+            `etcd://HOST,HOST` for etcd (see docs/guides/engines.md). By default the addresses come from the
+            environment variable `KVSTORE_ENDPOINTS`. If that variable is unset or empty, the client connects to the
+            nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to 7003.
         timeout: The default time limit of each call in seconds, including retries.
         consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
             `consistency=None`, the client uses the default level that the nodes are configured with.
@@ -64,13 +66,17 @@ def connect(
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = store_for_address(
-        endpoints, credentials, timeout_s=to_seconds("timeout", timeout), routing=routing, idempotent=idempotent
+        resolve_address(endpoints, os.environ, credentials),
+        credentials,
+        timeout_s=to_seconds("timeout", timeout),
+        routing=routing,
+        idempotent=idempotent,
     )
     return Client(store, consistency=consistency)
 
 
 def connect_async(
-    endpoints: str | Iterable[str],
+    endpoints: str | Iterable[str] | None = None,
     *,
     timeout: float = TIMEOUT_S,
     consistency: Consistency | None = None,
@@ -90,7 +96,9 @@ def connect_async(
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
-            `etcd://HOST,HOST` for etcd (see docs/guides/engines.md).
+            `etcd://HOST,HOST` for etcd (see docs/guides/engines.md). By default the addresses come from the
+            environment variable `KVSTORE_ENDPOINTS`. If that variable is unset or empty, the client connects to the
+            nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to 7003.
         timeout: The default time limit of each call in seconds, including retries.
         consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
             `consistency=None`, the client uses the default level that the nodes are configured with.
@@ -119,6 +127,10 @@ def connect_async(
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = store_for_address(
-        endpoints, credentials, timeout_s=to_seconds("timeout", timeout), routing=routing, idempotent=idempotent
+        resolve_address(endpoints, os.environ, credentials),
+        credentials,
+        timeout_s=to_seconds("timeout", timeout),
+        routing=routing,
+        idempotent=idempotent,
     )
     return AsyncClient(store, consistency=consistency)

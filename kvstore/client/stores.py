@@ -9,11 +9,29 @@ Each backend is imported only when it is needed, so that a program does not load
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
-from kvstore.api.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
+from kvstore.api.addresses import DEFAULT_ENDPOINTS, as_address_list, backend_kind, parse_endpoints, parse_file_address
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.store import TIMEOUT_S, Store
+
+
+def resolve_address(
+    address: str | Iterable[str] | None, environ: Mapping[str, str], credentials: Credentials = NO_CREDENTIALS
+) -> str | Iterable[str]:
+    """Return the given address, or else KVSTORE_ENDPOINTS, or else the addresses of `kvstore dev`.
+
+    An empty variable counts as unset, as it does for the command line. If the variable is used and is invalid, raise a
+    ValueError that names it.
+    """
+    if address is not None:
+        return address
+    address = environ.get("KVSTORE_ENDPOINTS") or DEFAULT_ENDPOINTS
+    try:
+        member_addresses(address, credentials)
+    except ValueError as error:
+        raise ValueError(f"KVSTORE_ENDPOINTS: {error}") from None
+    return address
 
 
 def store_for_address(
