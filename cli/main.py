@@ -142,6 +142,7 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       --help, --version
       put --file, get --file, list --file
       delete --prefix, delete --all
+      lock break --fence
       trace --write
       restore --accept-partial
       cluster recover --accept-data-loss

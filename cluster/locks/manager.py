@@ -250,8 +250,12 @@ class LockManager:
         Otherwise the clients in the new manager's queue would keep waiting for a lock that is free.
         """
         if state is not None and len(state.grants) < state.permits and not self._registers.is_primary_of_key(key):
-            for node_id in self._topology().replicas_of(key):
-                self._context.transport.send(node_id, InspectLocks([(key, encode(state))]), lambda *_: None)
+            self.announce_free_permit(key, state)
+
+    def announce_free_permit(self, key: bytes, state: LockState) -> None:
+        """Send a lock's state to the replicas of its key, so that the lock's manager serves its waiters at once."""
+        for node_id in self._topology().replicas_of(key):
+            self._context.transport.send(node_id, InspectLocks([(key, encode(state))]), lambda *_: None)
 
     def unresponsive_nodes(self) -> frozenset[int]:
         """Return the ids of the unresponsive nodes.

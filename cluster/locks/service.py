@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -19,6 +19,8 @@ from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, chang
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import outcomes
+from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
+from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.model.locks.state import LockRequest, LockState, decode, lock_key, lock_name_of
 from kvstore.cluster.model.locks.vote import Proposal, Vote, VoteDecision, VoteOutcome, vote_key
@@ -144,6 +146,24 @@ class ClusterLocks:
     async def release(self, name: str, token: bytes, timeout_s: float) -> outcomes.ReleaseOutcome:
         """Release a lock. `token` is the digest of the holder's secret token."""
         return await self.proxy.release(lock_key(name), token, timeout_s)
+
+    async def break_lock(
+        self, name: str, fences: Collection[int], timeout_s: float
+    ) -> outcomes.BreakResult | outcomes.LockFailure:
+        """Remove the holders of a lock that have these fencing tokens, and raise the lock's fencing token.
+
+        This node changes the lock's register itself, so the lock manager may run an older release. If the manager
+        misses the announcement, it finds the free permit when it next rechecks the register.
+        """
+        key = lock_key(name)
+        lock = RegisterLock(key, self.registers.of(key), LeaseTracker(self._context.clock))
+        try:
+            result = await lock.break_holders(fences, timeout_s)
+        except RegisterError as failure:
+            return change_failure_of(failure)
+        if result.broken and lock.state is not None:
+            self.manager.announce_free_permit(key, lock.state)
+        return result
 
     def stop_waiting(self) -> None:
         """Fail all current and future lock waits with ReplicasUnavailable because this node is stopping. Idempotent."""

@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 KEYS = "/v1/kv/"
 LOCKS = "/v1/locks/"
+BREAK_LOCK = "/v1/break-lock/"
 VOTES = "/v1/votes/"
 ELECTIONS = "/v1/elections/"
 INCR = "/v1/incr/"

@@ -19,6 +19,7 @@ from msgspec import Struct, UnsetType
 from kvstore import values
 from kvstore.api.sessions import SessionVersions
 from kvstore.backends.events import EventBatch
+from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
 
 BatchResults = list[values.Value | values.Written | KvstoreError | None]
@@ -220,6 +221,13 @@ class Store(Protocol):
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Release a held lock. Raise LockLost if the caller's lock token no longer holds it."""
+        ...
+
+    async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
+        """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any.
+
+        A repeated call cannot remove a later holder. With no fencing tokens, the call only reports the holders.
+        """
         ...
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:

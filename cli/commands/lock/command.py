@@ -1,4 +1,4 @@
-"""The `lock` command group, with the subcommands `acquire`, `renew`, `release`, `show` and `list`."""
+"""The `lock` command group, with the subcommands `acquire`, `renew`, `release`, `break`, `show` and `list`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import asdict
 
+from kvstore.cli.commands.lock.break_ import break_command
 from kvstore.cli.commands.lock.run import run_command
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.global_options import CliOptions
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 @click.group("lock")
 @common_options
 def lock_command() -> None:
-    """Acquire, renew, release and inspect locks.
+    """Acquire, renew, release, break and inspect locks.
 
     A lock has one holder at a time (or up to N with --permits N), and is freed when the holder's lease expires. Each
     grant comes with a fencing token, a number that is higher than that of every earlier grant. A `get` or `put` with
@@ -41,6 +42,7 @@ def lock_command() -> None:
 
 
 lock_command.add_command(run_command)
+lock_command.add_command(break_command)
 
 
 @lock_command.command("acquire", cls=DashArgumentCommand)

@@ -11,9 +11,10 @@ Synchronization" (1991), shows that such a read-modify-write register can implem
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
+from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.register import MayBeChanged, Register
 from kvstore.cluster.model.locks.state import (
     GrantId,
@@ -21,6 +22,7 @@ from kvstore.cluster.model.locks.state import (
     LockRequest,
     LockState,
     after_acquire,
+    after_break,
     after_expiry,
     after_release,
     after_renew,
@@ -119,6 +121,20 @@ class RegisterLock:
 
         state = await self._apply(transition, timeout_s, released.note_unknown_outcome)
         return released.grant, None if next_waiter is None else state.grant_for_token(next_waiter.token)
+
+    async def break_holders(self, fences: Collection[int], timeout_s: float) -> BreakResult:
+        """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any.
+
+        Raise RegisterError if the register fails.
+        """
+        broken: dict[int, LockGrant] = {}  # An attempt with an unknown outcome may have removed a holder that it saw.
+
+        def transition(state: LockState, now_ms: int) -> LockState | None:
+            broken.update({grant.fence: grant for grant in state.grants if grant.fence in fences})
+            return after_break(state, fences, now_ms)
+
+        state = await self._apply(transition, timeout_s)
+        return BreakResult.of(state.fence, broken.values(), state.grants)
 
     async def expire(self, timeout_s: float) -> LockState:
         """Remove the grants whose leases have expired, and return the new state. Raise RegisterError on failure."""

@@ -13,11 +13,12 @@ Unknown               Possibly, now or later. A grant that reached no client is 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 import msgspec
 
+from kvstore.cluster.model.locks.state import LockGrant
 from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, ReplicasUnavailable, TimedOut, Unknown
 
 
@@ -102,6 +103,33 @@ class LockList(msgspec.Struct, frozen=True, gc=False):
     locks: list[LockStatus]
     next_after: str | None
     """The `after` argument that fetches the next page, or None if this is the last page."""
+
+
+class HolderIdentity(msgspec.Struct, frozen=True, gc=False):
+    """The owner name and the fencing token of one holder of a lock."""
+
+    owner: str
+    fence: int
+
+
+class BreakResult(msgspec.Struct, frozen=True, gc=False):
+    """The result of a request to break a lock. The fields have the same names in the HTTP response."""
+
+    fence: int
+    """The highest fencing token that the lock has issued."""
+    broken: tuple[HolderIdentity, ...]
+    """The holders that the request removed."""
+    holders: tuple[HolderIdentity, ...]
+    """The holders that remain."""
+
+    @classmethod
+    def of(cls, fence: int, broken: Iterable[LockGrant], holders: Iterable[LockGrant]) -> BreakResult:
+        """Build the result from stored grants, without their secret tokens."""
+        return cls(
+            fence,
+            tuple(HolderIdentity(grant.owner, grant.fence) for grant in broken),
+            tuple(HolderIdentity(grant.owner, grant.fence) for grant in holders),
+        )
 
 
 class WaiterConnection(Protocol):

@@ -179,5 +179,19 @@ def after_expiry(state: LockState, expired: Collection[GrantId]) -> LockState | 
     return _with_grants(state, grants) if len(grants) < len(state.grants) else None
 
 
+def after_break(state: LockState, fences: Collection[int], now_ms: int) -> LockState | None:
+    """Return the lock's state without the holders that have these fencing tokens, or None if it has no such holder.
+
+    The lock also issues a new fencing token that belongs to no holder. A request with that token makes a key reject the
+    removed holders before the next holder has used the key. Fencing tokens are never reused, so repeating this change
+    cannot remove a later holder.
+    """
+    grants = tuple(grant for grant in state.grants if grant.fence not in fences)
+    if len(grants) == len(state.grants):
+        return None
+    fence = max(state.fence + 1, now_ms)
+    return LockState(fence, state.permits, grants, (*state.recent, fence)[-RECENT_MAX:])
+
+
 def _with_grants(state: LockState, grants: tuple[LockGrant, ...]) -> LockState:
     return LockState(state.fence, state.permits, grants, state.recent)

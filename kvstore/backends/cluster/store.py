@@ -26,6 +26,7 @@ from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_o
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
+from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
@@ -39,6 +40,7 @@ from kvstore.backends.store import (
     PageCount,
     ReceivedPage,
 )
+from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
 
 LOCKS_PAGE_SIZE = "1000"
@@ -307,6 +309,15 @@ class HttpStore:
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Release the lock that is held with this lock token."""
         await self._locks.release(name, token, self.timeout_s if timeout_s is None else timeout_s)
+
+    async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
+        """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any."""
+        body = orjson.dumps({"fences": fences})
+        request = Request("POST", _path("break-lock", name), {}, JSON, body, may_repeat=True)
+        reply = await send_skipping_older_nodes(
+            self._nodes, request, self.timeout_s if timeout_s is None else timeout_s
+        )
+        return responses.decode_response(reply, lambda reply: convert(reply.json(), BreakResult), is_read=False)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """Return the current state of a lock, or None if the lock is not held."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import aclosing, suppress
 from itertools import groupby, takewhile
 
@@ -22,7 +22,8 @@ from kvstore.backends.engines.calls import BACKOFF, RETRYABLE_ERRORS, EngineCall
 from kvstore.backends.engines.engine import Cell, Write
 from kvstore.backends.engines.reads import scan_all
 from kvstore.backends.engines.server_clock import wall_ms
-from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire
+from kvstore.cluster.model.locks.outcomes import BreakResult
+from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire, after_break
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
 from kvstore.values import Holder, LockInfo
 
@@ -74,6 +75,29 @@ async def list_held_locks(call: EngineCall, prefix: bytes) -> list[LockInfo]:
     locks = [LockSnapshot(name, cells) for name, cells in groupby(found.cells, layout.lock_name)]
     infos = await map_concurrently(lambda lock: lock.info(call), [lock for lock in locks if lock.held])
     return sorted(infos.values(), key=lambda info: info.name)
+
+
+async def break_lock(call: EngineCall, name: str, fences: Collection[int]) -> BreakResult:
+    """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any.
+
+    One commit writes the state and deletes the holders' claims, which wakes the waiters. The leases expire unused.
+    """
+    state_key = layout.lock_key(name)
+    broken: dict[bytes, LockGrant] = {}
+    with call.writing():
+        while True:
+            found = await call.retry(scan_all, call.engine, *layout.key_range(state_key))
+            lock = LockSnapshot(name, found.cells)
+            targets = {key: grant for key, grant in lock.held.items() if grant.fence in fences}
+            remaining = [grant for key, grant in lock.held.items() if key not in targets]
+            broken |= targets
+            state = after_break(lock.state, [grant.fence for grant in targets.values()], wall_ms())
+            if state is None:
+                return BreakResult.of(lock.state.fence, broken.values(), remaining)
+            expected = {state_key: lock.revision} | {key: lock.claims[key].revision for key in targets}
+            writes = [Write(state_key, msgspec.json.encode(state)), *(Write(key, None) for key in targets)]
+            if await call.commit(expected, writes) is not None:
+                return BreakResult.of(state.fence, broken.values(), remaining)
 
 
 class EngineLockWaiter:

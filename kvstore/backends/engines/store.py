@@ -40,6 +40,7 @@ from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import vote
+from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
 from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, TooLarge, Unsupported
 
@@ -293,6 +294,10 @@ class EngineStore(LocalStore):
         call.is_outcome_unknown = True  # Any revoke request that fails from here on may still have been applied.
         with call.writing():
             await call.retry(call.engine.revoke, lease)
+
+    async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
+        """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any."""
+        return await locks.break_lock(self._call(timeout_s), validation.lock_name(name.encode()), fences)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """Return the holders of a lock and the number of its waiters, or None if the lock is free."""

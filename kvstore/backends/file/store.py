@@ -41,6 +41,7 @@ from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import state as lock_state
 from kvstore.cluster.model.locks.lock import RegisterLock
+from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, lock_key, lock_name_of, token_digest
 from kvstore.cluster.model.locks.vote import Vote, vote_key
@@ -290,6 +291,11 @@ class FileStore(LocalStore):
         lock, _ = self._lock(name)
         if await _with_client_errors(method(lock, digest, self._timeout_or_default(timeout_s))) is None:
             raise lock_lost_error()
+
+    async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
+        """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any."""
+        lock, _ = self._lock(name)
+        return await _with_client_errors(lock.break_holders(fences, self._timeout_or_default(timeout_s)))
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """Return the holders of a lock and the number of its waiters, or None if the lock is free."""

@@ -48,6 +48,7 @@ READ = Requirement(Permission.READ, Scope.NAME)
 WRITE = Requirement(Permission.WRITE, Scope.NAME)
 READ_WRITE = Requirement(Permission.WRITE, Scope.NAME, Permission.READ)
 LOCK = Requirement(Permission.LOCK, Scope.NAME)
+ADMIN_NAME = Requirement(Permission.ADMIN, Scope.NAME)
 READ_KEY = Requirement(Permission.READ, Scope.KEY)
 READ_SOME = Requirement(Permission.READ, Scope.PREFIX)
 LOCK_SOME = Requirement(Permission.LOCK, Scope.PREFIX)
@@ -115,11 +116,18 @@ def _key_routes(service: HttpService) -> RouteGroup:
 def _lock_routes(service: HttpService) -> RouteGroup:
     """Return the routes for one lock, vote or election."""
 
-    def route(operation: str, serve: Handler, parser: str, check: HeaderCheck = _no_body, kind: str = "lock") -> Route:
+    def route(
+        operation: str,
+        serve: Handler,
+        parser: str,
+        check: HeaderCheck = _no_body,
+        kind: str = "lock",
+        requires: Requirement = LOCK,
+    ) -> Route:
         serve = idempotent(serve, VOTE_BODY_BYTES_MAX)
         counted_serve = with_metrics(service.metrics, operation, serve)
         query_parser = service.query_parsers[parser]
-        return Route(counted_serve, LOCK, kind, query_parser, decode_name, check, replay=replaying(serve))
+        return Route(counted_serve, requires, kind, query_parser, decode_name, check, replay=replaying(serve))
 
     return {
         paths.LOCKS: {
@@ -128,6 +136,7 @@ def _lock_routes(service: HttpService) -> RouteGroup:
             "PUT": route("renew", locks.LOCKS.renew, "lock", _json_body, VITAL),
             "DELETE": route("release", locks.LOCKS.release, "lock", kind=VITAL),
         },
+        paths.BREAK_LOCK: {"POST": route("break", locks.break_lock, "lock", _json_body, VITAL, ADMIN_NAME)},
         paths.VOTES: {
             **_get_and_head(route("decision", locks.show_vote, "vote")),
             "POST": route("propose", locks.propose_in_vote, "vote", _json_body),

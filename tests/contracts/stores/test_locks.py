@@ -61,3 +61,40 @@ async def test_next_candidate_is_elected_when_the_lease_of_a_dead_leader_expires
         assert election.term > dead.fence
         with pytest.raises(kvstore.LockLost):
             await store.renew(key, dead.token, timeout_s=None)
+
+
+async def test_broken_lock_goes_to_the_next_waiter_and_a_retry_leaves_that_holder_alone(
+    client: AsyncClient, key: str
+) -> None:
+    store = await client._open_store()
+    stuck = await store.acquire(key, owner="stuck", ttl_s=600, wait_s=0, permits=1, timeout_s=None)
+    election = client.election(key, candidate="next")
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(election.campaign())
+        await wait_for_waiters(client, key, 1)
+        result = await store.break_lock(key, [stuck.fence], timeout_s=None)
+    assert [holder.owner for holder in result.broken] == ["stuck"]
+    assert stuck.fence < result.fence < election.term
+    with pytest.raises(kvstore.LockLost):
+        await store.renew(key, stuck.token, timeout_s=None)
+
+    retried = await store.break_lock(key, [stuck.fence], timeout_s=None)
+    assert (retried.broken, [holder.owner for holder in retried.holders]) == ((), ["next"])
+    await election.resign()
+
+
+async def test_break_removes_one_holder_of_a_semaphore_and_its_new_fence_shuts_that_holder_out(
+    client: AsyncClient, key: str
+) -> None:
+    store = await client._open_store()
+    stuck, other = [
+        await store.acquire(key, owner=owner, ttl_s=600, wait_s=0, permits=2, timeout_s=None) for owner in "ab"
+    ]
+    result = await store.break_lock(key, [stuck.fence], timeout_s=None)
+    await client.put(key, "the key has not seen a higher fence yet", fence=kvstore.Fence(key, stuck.fence))
+    await client.get(key, fence=kvstore.Fence(key, result.fence))
+    with pytest.raises(kvstore.Fenced):
+        await client.put(key, "late", fence=kvstore.Fence(key, stuck.fence))
+    with pytest.raises(kvstore.LockLost):
+        await store.release(key, stuck.token, timeout_s=None)
+    await store.release(key, other.token, timeout_s=None)

@@ -539,3 +539,13 @@ def test_lock_is_shown_as_a_table_at_a_terminal(cluster_cli: Cli, name: str) -> 
     with Terminal(cluster_cli, *kvstore_command("lock", "acquire", name, "--owner", "me")) as terminal:
         assert terminal.wait() == 0
     assert [line.split() for line in terminal.output.splitlines()][:2] == [["name", name], ["owner", "me"]]
+
+
+def test_break_with_a_fence_removes_only_the_holder_that_has_it(cli: Cli, name: str) -> None:
+    lease = cli("lock", "acquire", name, "--owner", "stuck").json()
+    refused = cli("lock", "break", name, "--fence", str(lease["fence"] - 1))
+    assert (refused.code, f"held by stuck (fence {lease['fence']})" in refused.err) == (4, True)
+    result = cli("lock", "break", name).json()
+    assert result["broken"] == [{"owner": "stuck", "fence": lease["fence"]}]
+    assert result["fence"] > lease["fence"]
+    assert cli("lock", "break", name).code == 3

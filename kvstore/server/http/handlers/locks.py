@@ -1,4 +1,4 @@
-"""Handles locks, elections and votes: /v1/locks, /v1/elections and /v1/votes.
+"""Handles locks, elections and votes: /v1/locks, /v1/break-lock, /v1/elections and /v1/votes.
 
 An election is the lock of the same name, and its term is the lock's fencing token. So a leader can protect its writes
 with `KV-Fence: NAME=TERM`, and the store then rejects writes from the leader of an earlier term.
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
-from msgspec import Raw
+from msgspec import Raw, to_builtins
 
 from kvstore.api.durations import duration_text
 from kvstore.api.error_mapping import rfc3339
@@ -23,6 +23,7 @@ from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.server.auth.permissions import Permission
+from kvstore.server.auth.tokens import redact_secrets
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.connections.connection import ServerConnection, track_client
 from kvstore.server.http.connections.waiting_client import WaitingClient
@@ -36,6 +37,10 @@ from kvstore.server.metrics import Metrics
 
 RENEW_UNKNOWN = (
     "The lease may have been renewed. It is safe to renew again; until that succeeds, assume the old expiry time."
+)
+BREAK_UNKNOWN = (
+    "The lock may have been broken, or may still be. It is safe to retry with the same fencing tokens, because a later "
+    "holder has a different one."
 )
 PROPOSE_UNKNOWN = (
     "This proposal may have won the vote, or may still win. It is safe to propose again, with any value: a decision "
@@ -224,6 +229,18 @@ def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObje
 
 
 LOCKS = LeaseHandlers(lock_bodies.parse_acquire, "owner", "fence", _describe_lock, LOCK_MESSAGES)
+
+
+async def break_lock(context: RequestContext) -> Response:
+    """Handle POST /v1/break-lock/{name}: remove the holders that have the fencing tokens in the request body."""
+    fences = await context.read_json(lock_bodies.LOCK_BODY_BYTES_MAX, lock_bodies.parse_break)
+    context.audit_entries = [{"fences": fences}]
+    outcome = await context.service.locks.break_lock(context.name, fences, context.params.timeout_s)
+    if not isinstance(outcome, outcomes.BreakResult):
+        raise failure_problem(outcome, "changed", unknown_advice=BREAK_UNKNOWN)
+    broken = [{"owner": redact_secrets(holder.owner), "fence": holder.fence} for holder in outcome.broken]
+    context.audit_entries = [{"fences": fences, "broken": broken}]
+    return json_response({"name": context.name, **to_builtins(outcome)})
 
 
 # -- leader elections --------------------------------------------------------------------------------------------------

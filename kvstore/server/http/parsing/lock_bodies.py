@@ -87,6 +87,18 @@ class RenewBody(Struct, forbid_unknown_fields=True):
     token: Annotated[str, Meta(extra_json_schema={"use": "token"})]
 
 
+class BreakBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/break-lock/{name}."""
+
+    fences: Annotated[
+        list[Annotated[int, Meta(ge=0, le=2**63 - 1)]],
+        Meta(
+            max_length=PERMITS_MAX,
+            description="The fencing tokens of the holders to remove. An empty list changes nothing.",
+        ),
+    ]
+
+
 class ProposalBody(Struct, forbid_unknown_fields=True):
     """The body of POST /v1/votes/{name}."""
 
@@ -123,6 +135,11 @@ def parse_campaign(body: bytes) -> LeaseRequest:
 def parse_token(body: bytes) -> str:
     """Return the lock token from the body of a request to renew a lease: `{"token"}`. Raises BadRequest."""
     return validation.token(decode_strictly(body, RenewBody).token)
+
+
+def parse_break(body: bytes) -> list[int]:
+    """Return the fencing tokens from the body of a request to break a lock: `{"fences"}`. Raises BadRequest."""
+    return decode_strictly(body, BreakBody).fences
 
 
 def parse_proposal(body: bytes) -> Proposal:

@@ -20,7 +20,7 @@ from kvstore.server.http.handlers import membership
 from kvstore.server.http.handlers.batch_parsing import RawBatchBody
 from kvstore.server.http.handlers.snapshots import SnapshotPageBody
 from kvstore.server.http.handlers.tokens import NewTokenBody
-from kvstore.server.http.parsing.lock_bodies import AcquireBody, CampaignBody, ProposalBody, RenewBody
+from kvstore.server.http.parsing.lock_bodies import AcquireBody, BreakBody, CampaignBody, ProposalBody, RenewBody
 
 BODY_TYPES: dict[str, Any] = {
     "Batch": RawBatchBody,
@@ -33,6 +33,7 @@ BODY_TYPES: dict[str, Any] = {
     "Acquire": AcquireBody,
     "Campaign": CampaignBody,
     "Token": RenewBody,
+    "Break": BreakBody,
     "Proposal": ProposalBody,
     "Join": membership.JoinBody,
     "Leave": membership.LeaveBody,

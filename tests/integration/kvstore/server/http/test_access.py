@@ -333,3 +333,17 @@ async def test_repeated_wrong_tokens_are_delayed_but_valid_tokens_are_not(
     )
     assert metric(secured_node, 'kvstore_auth_failures_total{reason="wrong"}') == count
     await secured_node.server.stop(0)  # Do not wait for the delayed responses.
+
+
+async def test_breaking_a_lock_needs_admin_for_its_name_and_is_audited(secured_node: HttpNode, root_file: Path) -> None:
+    admin = await create_token(secured_node, "admin:jobs/", name="operator")
+    lease = await secured_node.request(
+        "POST", "/v1/locks/jobs/a", json={"owner": "w", "ttl": "1h"}, headers=bearer(ROOT)
+    )
+    body = {"fences": [lease.json["fence"]]}
+    for name, sent, status in (("other", body, 403), ("jobs/a", {}, 400), ("jobs/a", body, 200)):
+        response = await secured_node.request("POST", f"/v1/break-lock/{name}", json=sent, headers=bearer(admin))
+        assert response.status == status
+    line = json.loads(root_file.with_name("audit").read_text().splitlines()[-1])
+    assert (line["token"], line["right"], line["name"]) == ("operator", "admin", "jobs/a")
+    assert line["broken"] == [{"owner": "w", "fence": lease.json["fence"]}]
