@@ -268,7 +268,7 @@ class MembershipAdmin:
         is_moved = change.phase in (ChangePhase.SWITCHED, ChangePhase.DONE)
         shares = [1.0] * count if is_moved else readiness.transfer_fractions(topology, reports)
         wait_reasons = (
-            *readiness.blockers(topology, reports),
+            *readiness.blockers(topology, reports, self._rebalancer.long_unreachable_members()),
             *(report.wait_reason for report in reports.values() if report.wait_reason),
         )
         return ChangeProgress(

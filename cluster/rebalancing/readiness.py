@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
@@ -37,8 +37,12 @@ def gaining_members(topology: Topology, change: MembershipChange) -> set[int]:
     }
 
 
-def blockers(topology: Topology, reports: Reports) -> Iterator[str]:
-    """Describe each obstacle to the next phase of a membership change, except unfinished partition copies."""
+def blockers(topology: Topology, reports: Reports, down: Collection[int] = ()) -> Iterator[str]:
+    """Describe each obstacle to the next phase of a membership change, except unfinished partition copies.
+
+    `down` has the members that have been unreachable for a long time. A missing report alone does not show that a
+    member is down: the member may still be connecting, be switching to the new epoch, or be waiting for its disk.
+    """
     change = topology.change
     if change is None:
         return
@@ -58,7 +62,9 @@ def blockers(topology: Topology, reports: Reports) -> Iterator[str]:
     for node_id in sorted(receiving | leaving):
         name = topology.name_of(node_id)
         report = reports.get(node_id)
-        if report is None:
+        if report is None and node_id not in down:
+            yield f"{name}: it has not reported its progress yet"
+        elif report is None:
             command = "recover" if change.is_forced else "abort"
             yield (
                 f"{name}: it does not reply at {topology.by_node_id[node_id].peer}. "

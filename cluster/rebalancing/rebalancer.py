@@ -33,6 +33,12 @@ IDLE_POLL_S = 0.5
 """The interval at which an idle rebalancer checks whether a membership change has started."""
 REPLY_TIMEOUT_S = 2.0
 """How long the rebalancer waits for a member's progress report."""
+DOWN_AFTER_S = 10.0
+"""How long a member must be unreachable before the operator is advised to give up a change that waits for it.
+
+A healthy node that was just admitted reopens its ports and connects to every member, which takes several seconds on a
+busy machine.
+"""
 THROTTLE_SHARERS_MAX = 3
 """The rebalancing rate limit is divided among the nodes that copy data, but among at most this many.
 
@@ -77,6 +83,7 @@ class Rebalancer:
         A displaced write is a weak write that the replica has set aside until it can be proposed again.
         """
         self._epoch_started_s = self._now_s()
+        self._unreachable_since_s: dict[int, float] = {}
 
     # -- this node's work in a change --------------------------------------------------------------------------
 
@@ -188,6 +195,7 @@ class Rebalancer:
         while True:
             await asyncio.sleep(POLL_S if services.topology().change or register.has_lost_votes else IDLE_POLL_S)
             topology = services.topology()
+            self._note_unreachable_members(topology)
             if services.health.write_rejection(needs_space=False) is not None:
                 continue
             with suppress(EpochEnded, ChangeError):
@@ -201,6 +209,18 @@ class Rebalancer:
                 ):
                     await self._advance_if_ready(topology)
             was_undecided = register.has_undecided_topology
+
+    def _note_unreachable_members(self, topology: Topology) -> None:
+        self._unreachable_since_s = {
+            node_id: self._unreachable_since_s.get(node_id, self._now_s())
+            for node_id in topology.by_node_id
+            if not self._services.context.peer_health.supports_rebalancing(node_id)
+        }
+
+    def long_unreachable_members(self) -> list[int]:
+        """Return the ids of the members that this node has been unable to reach for at least DOWN_AFTER_S."""
+        now_s = self._now_s()
+        return [node_id for node_id, since_s in self._unreachable_since_s.items() if now_s - since_s >= DOWN_AFTER_S]
 
     async def _advance_if_ready(self, topology: Topology) -> None:
         """Propose the next phase of the membership change, if the members' reports show that nothing blocks it."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import msgspec
 
 from kvstore.cli.common.membership_progress import describe_change, format_size
 from kvstore.cli.common.output import note, print_table, show_fields, wants_json
-from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss
+from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss, Transfer
 
 _CANNOT_COMMIT = "Cannot commit this plan"
 
@@ -45,9 +45,10 @@ def show_plan(plan: ChangePlan, output: str | None) -> None:
         | {"partitions_now": member.before, "partitions_after": member.after}
         for member in plan.members
     ]
+    down = {member.name for member in plan.members if not member.is_alive}
     transfers = [
         {
-            "from": transfer.source or "(added replica)",
+            "from": _describe_source(transfer, down),
             "to": transfer.target or "(removed replica)",
             "partitions": f"{len(transfer.partitions):,}",
             "keys": f"{transfer.keys:,}",
@@ -69,6 +70,13 @@ def show_plan(plan: ChangePlan, output: str | None) -> None:
         print(f"Warning: {warning}")
     for refusal in plan.refusals:
         print(f"{_CANNOT_COMMIT}. {refusal}")
+
+
+def _describe_source(transfer: Transfer, down: Collection[str]) -> str:
+    """Say where a transfer's data comes from. The partitions of a dead member are copied from their other replicas."""
+    if transfer.source in down and transfer.target is not None:
+        return f"other replicas ({transfer.source} is down)"
+    return transfer.source or "(added replica)"
 
 
 def show_loss(loss: DataLoss, output: str | None) -> None:

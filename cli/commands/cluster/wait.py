@@ -112,14 +112,15 @@ class _BlockerPrinter:
 
     def __init__(self, display: ProgressDisplay) -> None:
         self._display = display
-        self._printed: tuple[str, ...] = ()
-        self._updated_s = time.monotonic()
+        self._printed: set[str] = set()
+        self._first_seen_s: dict[str, float] = {}
 
     def update(self, reasons: tuple[str, ...]) -> None:
-        new_reasons = [reason for reason in reasons if reason not in self._printed]
-        if new_reasons and time.monotonic() - self._updated_s < BLOCKER_DELAY_S:
-            return
-        self._printed = reasons
-        self._updated_s = time.monotonic()
-        for reason in new_reasons:
-            self._display.print_line(f"Waiting for: {reason}")
+        """Print each reason that has been in every report for BLOCKER_DELAY_S, however slowly the reports arrive."""
+        now_s = time.monotonic()
+        self._first_seen_s = {reason: self._first_seen_s.get(reason, now_s) for reason in reasons}
+        self._printed.intersection_update(reasons)
+        for reason, first_seen_s in self._first_seen_s.items():
+            if reason not in self._printed and now_s - first_seen_s >= BLOCKER_DELAY_S:
+                self._printed.add(reason)
+                self._display.print_line(f"Waiting for: {reason}")
