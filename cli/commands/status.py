@@ -11,7 +11,7 @@ import msgspec
 
 from kvstore.api.paths import PROGRESS
 from kvstore.cli.common.admin_client import AdminClient, DiscoveredNodes, NodeStatus, all_failed_error
-from kvstore.cli.common.cluster_overview import ClusterOverview, MemberOverview
+from kvstore.cli.common.cluster_overview import ClusterOverview, ConvergenceOverview, MemberOverview
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.membership_progress import describe_change, is_in_progress
@@ -163,14 +163,24 @@ def _convergence_fields(overview: ClusterOverview) -> dict[str, Any]:
     convergence = overview.convergence
     if convergence is None:  # The node runs an older release.
         return {}
-    in_sync = convergence.partitions_in_sync
-    differing = convergence.partitions_differing
-    total = in_sync + differing + convergence.partitions_unchecked
     age_s = convergence.anti_entropy_age_s
     return {
         "convergence": overview.raw["convergence"],
-        "in_sync": f"{in_sync} of {total}" + (f", {differing} differ" if differing else ""),
+        "in_sync": describe_sync(convergence),
         "hints": f"{convergence.hints + convergence.displaced_writes}",
         "compared": "not yet" if age_s is None else f"{age_s:.0f} s ago",
         "quarantined": f"{convergence.quarantined}",
     }
+
+
+def describe_sync(convergence: ConvergenceOverview) -> str:
+    """Say how many of a member's partitions match the other replicas, differ, or have not been compared yet."""
+    in_sync = convergence.partitions_in_sync
+    differing = convergence.partitions_differing
+    unchecked = convergence.partitions_unchecked
+    if unchecked and not in_sync and not differing:
+        return "not compared yet"
+    text = f"{in_sync} of {in_sync + differing + unchecked}"
+    if differing:
+        text += f", {differing} differ"
+    return f"{text}, {unchecked} not compared yet" if unchecked else text

@@ -1,12 +1,12 @@
-"""Tests of the warnings that `kvstore status` prints."""
+"""Tests of the warnings and summaries that `kvstore status` prints."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from kvstore.cli.commands.status import mixed_version_warnings, purge_warnings
+from kvstore.cli.commands.status import describe_sync, mixed_version_warnings, purge_warnings
 from kvstore.cli.common.admin_client import NodeStatus
-from kvstore.cli.common.cluster_overview import ClusterOverview, MemberOverview
+from kvstore.cli.common.cluster_overview import ClusterOverview, ConvergenceOverview, MemberOverview
 from tests.unit.cli.overviews import overview_json
 
 
@@ -29,3 +29,10 @@ def test_mixed_version_warning_names_the_members_to_upgrade() -> None:
     members = [MemberOverview(f"n{i}", i, "alive", protocol=protocol) for i, protocol in enumerate((5, None, 4), 1)]
     assert "but not n3 (4);" in mixed_version_warnings(members)[0]
     assert mixed_version_warnings(members[:2]) == []
+
+
+def test_partitions_that_were_never_compared_are_not_shown_as_out_of_sync() -> None:
+    assert describe_sync(ConvergenceOverview(partitions_unchecked=64)) == "not compared yet"
+    partly = ConvergenceOverview(partitions_in_sync=60, partitions_differing=1, partitions_unchecked=3)
+    assert describe_sync(partly) == "60 of 64, 1 differ, 3 not compared yet"
+    assert describe_sync(ConvergenceOverview(partitions_in_sync=64)) == "64 of 64"
