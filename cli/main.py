@@ -97,6 +97,18 @@ class LazyGroup(click.Group):
             return _windows_stub(cmd_name)
         return _import_command(cmd_name)
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command that `args` start with. For an unknown command, raise a UsageError with a hint."""
+        name = args[0]
+        if name not in COMMANDS and not ctx.resilient_parsing:
+            from kvstore.cli.common.hints import command_hint  # noqa: PLC0415 - imported on demand to start faster
+
+            if hint := command_hint(name, COMMANDS):
+                raise click.UsageError(f"No such command {name!r}. {hint}", ctx)
+        return super().resolve_command(ctx, args)
+
 
 def _import_command(name: str) -> click.Command:
     """Import `<name>_command` from `commands/<name>.py`, or from `commands/<name>/command.py` for a package."""

@@ -19,14 +19,13 @@ from typing import Any
 
 import click
 
-from kvstore.api.durations import parse_duration
 from kvstore.api.paths import CLUSTER
 from kvstore.api.text_files import redact_path
 from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.cluster_overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.local_ports import NODES_MAX, base_port_option, refuse_busy_ports
-from kvstore.cli.common.options import NewPath, ParsedType, env_variable_for, option
+from kvstore.cli.common.options import NewPath, ParsedType, env_variable_for, option, parse_seconds
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import install_signal_handlers, run
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -50,7 +49,7 @@ READINESS_INTERVAL_S = 1.0
 _DEV_ONLY_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--new-cluster")
 """The options of `dev` whose environment variables must not be passed on to the nodes."""
 
-RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else parse_duration(text))
+RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else parse_seconds(text))
 """The type of `--restart-after`: a duration in seconds, or None for "never"."""
 ZONES = ParsedType("zones", lambda text: tuple(zone.strip() for zone in text.split(",") if zone.strip()) or None)
 

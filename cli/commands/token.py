@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.api.durations import duration_text, parse_duration
+from kvstore.api.durations import duration_text
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
@@ -30,6 +30,7 @@ from kvstore.cli.common.options import (
     connection_options,
     option,
     output_option,
+    parse_seconds,
 )
 from kvstore.cli.common.output import escape_unprintable, note, show_fields, show_rows, wants_json
 from kvstore.cli.common.signals import track_change
@@ -55,7 +56,7 @@ Token = Mapping[str, Any]
 
 def _parse_lifetime(text: str) -> float | None:
     try:
-        return None if text == "never" else parse_duration(text)
+        return None if text == "never" else parse_seconds(text)
     except ValueError:
         raise ValueError(
             f"{text!r} is not a valid duration; use a value such as 30m (minutes), 12h, 90d or never"

@@ -129,6 +129,8 @@ def _convert(fields: dict[str, Any], json_type: type[msgspec.Struct], api_type: 
         if argument in json_names or argument not in allowed:
             raise ValueError(f"{name!r} is not allowed here; give each of these at most once: {', '.join(allowed)}")
         json_names[argument] = name
+    if type(ttl := fields.get("ttl")) in (int, float):  # The HTTP API needs a unit, but the command line does not.
+        fields = {**fields, "ttl": str(ttl)}
     parsed = msgspec.convert(fields, json_type)
     arguments: dict[str, Any] = {}
     for argument, name in json_names.items():

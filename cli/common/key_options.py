@@ -9,9 +9,8 @@ import click
 from click.core import ParameterSource
 from msgspec import UNSET, UnsetType
 
-from kvstore.api.durations import parse_duration
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option
+from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option, parse_seconds
 from kvstore.cli.common.output import note
 from kvstore.values import Fence
 
@@ -54,7 +53,7 @@ def parse_if_match(if_match: str | None) -> str | UnsetType:
 
 def parse_ttl(text: str) -> float | None:
     """Return a time to live in seconds, or None for "never". Raises ValueError if the text is not a duration."""
-    return None if text == "never" else parse_duration(text)
+    return None if text == "never" else parse_seconds(text)
 
 
 def resolve_fence(options: CliOptions, fence: str | None) -> Fence | None:

@@ -11,7 +11,6 @@ import sys
 
 import click
 
-from kvstore.api.durations import parse_duration
 from kvstore.cli.common.options import (
     DURATION,
     KEY,
@@ -19,6 +18,7 @@ from kvstore.cli.common.options import (
     ParsedType,
     combine_options,
     option,
+    parse_seconds,
     store_options,
     timeout_option,
 )
@@ -56,7 +56,7 @@ def _parse_wait(text: str) -> float:
     if text.lower() in ("forever", "inf"):
         return math.inf
     try:
-        return parse_duration(text)
+        return parse_seconds(text)
     except ValueError as error:
         raise ValueError(f"{error}. To wait without a time limit, use `forever`.") from None
 

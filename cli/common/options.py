@@ -60,10 +60,14 @@ class DashArgumentCommand(click.Command):
         return word[:1] == "-" and len(word) > 1 and word[1] != "-" and not word[1].isalpha()
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the command line, and add a hint about `--` to the UsageError for an unknown option."""
+        """Parse the command line, and add a hint to the UsageError for an unknown option."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
+            from kvstore.cli.common.hints import option_hint  # noqa: PLC0415 - imported on demand to start faster
+
+            if hint := option_hint(self.name or "", error.option_name):
+                raise click.UsageError(f"No such option {error.option_name!r}. {hint}", ctx) from None
             usage = " ".join([ctx.command_path, "--", *self.collect_usage_pieces(ctx)[1:]])
             hint = f"If this is an argument and not an option, put -- before the arguments: {usage}"
             raise click.UsageError(f"{error.format_message()} {hint}", ctx) from None
@@ -209,8 +213,18 @@ def _parse_replica_count(text: str) -> int | str:
     return int(text) if text.isdigit() else text
 
 
-DURATION = ParsedType("duration", parse_duration)
-"""The parameter type for a duration such as 250ms, 2s or 1m. The parsed value is in seconds."""
+def parse_seconds(text: str) -> float:
+    """Parse a duration such as `5m`, or a number of seconds such as `30`. Raises ValueError if the text is neither."""
+    try:
+        return parse_duration(text + "s" if text[-1:].isdigit() else text)
+    except ValueError:
+        raise ValueError(
+            f"{text!r} is not a duration; use a number of seconds, or a number and a unit, such as 250ms, 2s or 1m"
+        ) from None
+
+
+DURATION = ParsedType("duration", parse_seconds)
+"""The parameter type for a duration such as 30, 250ms or 1m. The parsed value is in seconds."""
 KEY = ParsedType("key", _parse_key)
 COUNT = ParsedType("count", _parse_replica_count)
 

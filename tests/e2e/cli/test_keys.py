@@ -120,7 +120,7 @@ def test_get_of_a_missing_key_exits_3_and_delete_of_it_succeeds(cli: Cli) -> Non
         ("get", b"\xff"),
         ("get", "k", "-r", "9"),
         ("get", "k", "-r", "many"),
-        ("get", "k", "--timeout", "2"),
+        ("get", "k", "--timeout", "2x"),
         ("get", "k", "--consistency", "strongest"),
         ("put", "k", "v", "-w", "1"),
         ("put", "k", "v", "--consistency", "weak", "--create"),

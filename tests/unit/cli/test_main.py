@@ -152,3 +152,38 @@ def test_file_address_in_the_endpoints_variable_applies_to_every_key_command(tmp
     assert b"KVSTORE_ENDPOINTS=file:PATH" in cli("--help").out
     assert [cli(*words.split()).code for words in ("put k v", "get k", "exists k", "list")] == [0] * 4
     assert [cli(command, "k").code for command in ("delete", "get")] == [0, 3]
+
+
+@pytest.mark.parametrize(
+    ("typed", "hint"),
+    [
+        ("SET k v", "kvstore put KEY VALUE"),
+        ("del k", "kvstore delete KEY"),
+        ("keys *", "kvstore list PREFIX"),
+        ("member list", "kvstore status"),
+        ("snapshot save file", "kvstore backup FILE"),
+        ("stauts", "kvstore status"),
+        ("get --prefix app/", "kvstore list PREFIX --values"),
+        ("watch app/ --prefix", "kvstore watch PREFIX"),
+        ("xyzzy", "No such command"),
+    ],
+)
+def test_command_of_another_store_is_a_usage_error_that_names_the_equivalent(
+    typed: str, hint: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["kvstore", *typed.split()])
+    assert program.run() == ExitCode.USAGE
+    assert hint in capsys.readouterr().err
+
+
+def test_every_duration_option_takes_a_number_as_seconds() -> None:
+    types = {option.type for command in commands().values() for option in command.params}
+    durations = [kind for kind in types if kind.name == "duration"]
+    assert {(kind.convert("30", None, None), kind.convert("1.5", None, None)) for kind in durations} == {(30, 1.5)}
+
+
+def test_transaction_and_touch_take_a_number_as_seconds(tmp_path: Path) -> None:
+    cli = Cli([], {"KVSTORE_ENDPOINTS": f"file:{tmp_path}/app.db"})
+    (tmp_path / "txn").write_text('[{"op": "put", "key": "k", "value": "v"}, {"op": "touch", "key": "k", "ttl": 300}]')
+    assert cli("txn", str(tmp_path / "txn")).json()["results"][1]["expires_in"] == 300
+    assert cli("touch", "k", "--ttl", "600").json()["expires_in"] == 600

@@ -16,7 +16,7 @@ def test_duration_is_converted_to_seconds(text: str, seconds: float) -> None:
     assert DURATION.convert(text, None, None) == pytest.approx(seconds)
 
 
-@pytest.mark.parametrize("text", ["", "2", "s", "-1s", "1 s", "1w", "1e3s", "٣s", "inf"])
+@pytest.mark.parametrize("text", ["", "-2", "1e3", "٣", "1m30", "s", "-1s", "1 s", "1w", "1e3s", "٣s", "inf"])
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(click.BadParameter):
         DURATION.convert(text, None, None)
