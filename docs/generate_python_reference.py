@@ -35,14 +35,20 @@ SECTIONS = {
     "Clients and sessions": ("Client", "Session"),
     "Locks and elections": ("Lock", "Election", "Fence", "LockInfo", "Holder", "Leader", "Decision"),
     "Watches": ("Watch", "Event"),
+    "Registered keys": ("Registration",),
     "Results": ("Value", "Written", "Entry", "Receipt"),
     "Operations of batches and transactions": ("Get", "Put", "Delete", "Incr", "Append", "Touch", "GetSet", "Compare"),
-    "Type aliases": ("Consistency", "Count", "Operation"),
+    "Type aliases": ("Consistency", "Count", "Duration", "Operation", "EntryWithValue", "PutEvent", "RemovalEvent"),
     "Errors": tuple(name for name in vars(import_module("kvstore.errors")) if name in kvstore.__all__),
 }
 """The names under each heading. The asynchronous counterpart of a class is included automatically."""
 PRIVATE_ALIASES = {
     "BatchResults": "list[Value | Written | KvstoreError | None]",
+    "ANY_JSON": "Any",
+    "Change_co": "Event",
+    "Decoded": "T",
+    "Existing_co": "Event",
+    "KeysAndValues": "Mapping[str, bytes | str] | Iterable[tuple[str, bytes | str]]",
     "Data": "bytes | str",
     "Fencing": "Lock | Election",
     "File": "str | os.PathLike[str]",
@@ -90,7 +96,9 @@ def _parse_module(name: str) -> griffe.Module:
 def _render_name(name: str, described: dict[str, str]) -> Iterator[str]:
     source = _parse_module(kvstore._MODULE_BY_NAME[name])[name]  # noqa: SLF001
     yield f"### {name}"
-    if source.is_class:
+    if source.is_class and getattr(kvstore, name).__name__ != name:  # a class that only type checkers know
+        yield from _render_docstring(source)
+    elif source.is_class:
         yield from _render_class(name, source, described)
     elif source.is_function:
         yield _code(_signature(f"kvstore.{name}", source))
@@ -236,7 +244,7 @@ def _field(attribute: griffe.Attribute) -> str:
 
 
 def _declaration(name: str, annotation: object, default: object) -> str:
-    return f"{name}: {_type(annotation)}" + ("" if default is None else f" = {default}".replace("msgspec.", ""))
+    return f"{name}: {_type(annotation)}" + ("" if default is None else f" = {_type(default)}".replace("msgspec.", ""))
 
 
 def _type(annotation: object) -> str:

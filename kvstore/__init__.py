@@ -27,11 +27,12 @@ _EXPORTS_BY_MODULE = {
     "kvstore.client.async_client": ("AsyncClient",),
     "kvstore.client.locks": ("AsyncElection", "AsyncLock"),
     "kvstore.client.watch": ("AsyncWatch", "Watch"),
-    "kvstore.backends.events": ("Event",),
+    "kvstore.client.registration": ("AsyncRegistration", "Registration"),
+    "kvstore.backends.events": ("Event", "PutEvent", "RemovalEvent"),
     "kvstore.values": (
         *("Consistency", "Count", "Decision", "Delete", "Entry", "Fence", "Get", "Holder", "Leader", "LockInfo"),
         *("Operation", "Put", "Receipt", "Value", "Written"),
-        *("Append", "Compare", "GetSet", "Incr", "Touch"),
+        *("Append", "Compare", "GetSet", "Incr", "Touch", "Duration", "EntryWithValue"),
     ),
     "kvstore.errors": (
         *("BadFence", "BadRequest", "ConditionFailed", "DiskFull", "Exists", "Fenced", "KvstoreError", "LockHeld"),
@@ -46,6 +47,10 @@ __all__ = [*sorted(_MODULE_BY_NAME)]  # noqa: PLE0604 - the names are all string
 
 
 def __getattr__(name: str) -> object:
+    if name == "__version__":
+        from importlib.metadata import version  # noqa: PLC0415 - keeps `import kvstore` fast
+
+        return version("kvstore")
     module = _MODULE_BY_NAME.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -56,4 +61,4 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_MODULE_BY_NAME})
+    return sorted({*globals(), *_MODULE_BY_NAME, "__version__"})

@@ -1,6 +1,8 @@
 """The public names of the package, for type checkers. At run time, __init__.py imports each name on first use."""
 
 from kvstore.backends.events import Event as Event
+from kvstore.backends.events import PutEvent as PutEvent
+from kvstore.backends.events import RemovalEvent as RemovalEvent
 from kvstore.client.async_client import AsyncClient as AsyncClient
 from kvstore.client.connect import connect as connect
 from kvstore.client.connect import connect_async as connect_async
@@ -8,6 +10,8 @@ from kvstore.client.locks import AsyncElection as AsyncElection
 from kvstore.client.locks import AsyncLock as AsyncLock
 from kvstore.client.open_file import open as open
 from kvstore.client.open_file import open_async as open_async
+from kvstore.client.registration import AsyncRegistration as AsyncRegistration
+from kvstore.client.registration import Registration as Registration
 from kvstore.client.session import AsyncSession as AsyncSession
 from kvstore.client.sync_client import Client as Client
 from kvstore.client.sync_client import Session as Session
@@ -48,7 +52,9 @@ from kvstore.values import Consistency as Consistency
 from kvstore.values import Count as Count
 from kvstore.values import Decision as Decision
 from kvstore.values import Delete as Delete
+from kvstore.values import Duration as Duration
 from kvstore.values import Entry as Entry
+from kvstore.values import EntryWithValue as EntryWithValue
 from kvstore.values import Fence as Fence
 from kvstore.values import Get as Get
 from kvstore.values import GetSet as GetSet
@@ -62,3 +68,5 @@ from kvstore.values import Receipt as Receipt
 from kvstore.values import Touch as Touch
 from kvstore.values import Value as Value
 from kvstore.values import Written as Written
+
+__version__: str

@@ -5,7 +5,9 @@ All classes are immutable, compare by their contents, and can be passed to other
 
 from __future__ import annotations
 
-from typing import Any, Literal, Protocol
+import codecs
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 
 import msgspec
 
@@ -18,10 +20,36 @@ data.
 """
 Count = int | Literal["one", "quorum", "all"]
 """How many replicas must respond to a read (`r`), or must have a write on disk (`w`)."""
+Duration = float | timedelta | str
+"""A TTL, a timeout or a waiting time: a number of seconds, a `timedelta`, or text such as "30", "250ms" or "5m".
 
+The units of a text are `ms`, `s`, `m`, `h` and `d`. A text without a unit is a number of seconds.
+"""
 
 Data = bytes | bytearray | memoryview | str
 """The types that are accepted as a value. Other buffers work too, but have no common type before Python 3.12."""
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Decoded = typing_extensions.TypeVar("Decoded", default=Any)
+else:
+    Decoded = TypeVar("Decoded")
+ANY_JSON: Any = Any
+"""The default type of decoded JSON, which stands for plain dictionaries, lists, text, numbers, booleans and None."""
+
+
+def decode_json(key: str, value: bytes | None, type: type[Decoded]) -> Decoded:
+    """Decode the value of a key as JSON. Raise ValueError if it is missing, is not JSON, or does not fit the type."""
+    if value is None:
+        raise ValueError(f"No value for {key!r}: only a put has one, and only if it was requested with values=True.")
+    try:
+        decoded: Decoded = msgspec.json.decode(value.removeprefix(codecs.BOM_UTF8), type=type)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"Invalid value: the JSON in {key!r} does not have the requested type. {error}") from error
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ValueError(f"Invalid JSON: the value of {key!r} cannot be decoded. {error}") from error
+    return decoded
 
 
 class Receipt(msgspec.Struct, frozen=True):
@@ -75,6 +103,20 @@ class Value(msgspec.Struct, frozen=True):
         """
         return self.value.decode()
 
+    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+        """Decode the value as JSON.
+
+        Args:
+            type: The type to check the data against and convert it to, as for `get_json()`.
+
+        Returns:
+            The decoded data.
+
+        Raises:
+            ValueError: The value is not valid JSON, or does not have the type.
+        """
+        return decode_json(self.key, self.value, type)
+
 
 class Written(msgspec.Struct, frozen=True):
     """The result of a successful write or delete."""
@@ -122,6 +164,37 @@ class Entry(msgspec.Struct, frozen=True):
             UnicodeDecodeError: The value is not valid UTF-8.
         """
         return None if self.value is None else self.value.decode()
+
+    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+        """Decode the value as JSON.
+
+        Args:
+            type: The type to check the data against and convert it to, as for `get_json()`.
+
+        Returns:
+            The decoded data.
+
+        Raises:
+            ValueError: The entry has no value, or the value is not valid JSON or does not have the type.
+        """
+        return decode_json(self.key, self.value, type)
+
+
+if TYPE_CHECKING:
+
+    class EntryWithValue(Entry, frozen=True):
+        """For type checkers, an `Entry` whose `value` and `text` are never None. At run time it is the class `Entry`.
+
+        A listing with `values=True` and without a delimiter yields entries of this type.
+        """
+
+        value: bytes = b""
+
+        @property
+        def text(self) -> str: ...
+
+else:
+    EntryWithValue = Entry
 
 
 def common_prefix_entry(prefix: str) -> Entry:
@@ -264,8 +337,8 @@ class Put(msgspec.Struct, frozen=True):
 
     A write with a fencing token fails if a later holder of the same lock has already used the key.
     """
-    ttl: float | None = None
-    """The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires."""
+    ttl: Duration | None = None
+    """The value's time to live, from 0.1 seconds to ten years. By default the value never expires."""
     content_type: str | None = None
     """The media type to store with the value. The default content type is "application/octet-stream"."""
     keep_ttl: bool = False
@@ -312,8 +385,8 @@ class Incr(msgspec.Struct, frozen=True):
     """The lowest value that the counter may reach. Going below `min` fails the transaction with `OutOfRange`."""
     max: int | None = None
     """The highest value that the counter may reach. Going above `max` fails the transaction with `OutOfRange`."""
-    ttl: float | None = None
-    """The seconds until the key expires, if this operation creates the key."""
+    ttl: Duration | None = None
+    """The time until the key expires, if this operation creates the key."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     """Write only if the key still has this version, given as a string or as the result of `get()`.
 
@@ -333,8 +406,8 @@ class Append(msgspec.Struct, frozen=True):
     """The key to append to, which is created if it does not exist."""
     value: Data
     """The data to append, as bytes or as a str, which is stored as UTF-8."""
-    ttl: float | None = None
-    """The seconds until the key expires, if this operation creates the key."""
+    ttl: Duration | None = None
+    """The time until the key expires, if this operation creates the key."""
     content_type: str | None = None
     """The media type of the value, if this operation creates the key."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
@@ -354,8 +427,8 @@ class Touch(msgspec.Struct, frozen=True):
 
     key: str
     """The key whose TTL is changed. If the key does not exist, the transaction fails with `NotFound`."""
-    ttl: float | None
-    """The seconds from now until the key expires. With `ttl=None`, the key never expires."""
+    ttl: Duration | None
+    """The time from now until the key expires. With `ttl=None`, the key never expires."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     """Change the TTL only if the key still has this version, given as a string or as the result of `get()`.
 
@@ -375,8 +448,8 @@ class GetSet(msgspec.Struct, frozen=True):
     """The key to write."""
     value: Data
     """The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB."""
-    ttl: float | None = None
-    """The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires."""
+    ttl: Duration | None = None
+    """The value's time to live, from 0.1 seconds to ten years. By default the value never expires."""
     content_type: str | None = None
     """The media type to store with the value. The default content type is "application/octet-stream"."""
     keep_ttl: bool = False

@@ -13,10 +13,11 @@ import operator
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
-from typing import Any, SupportsBytes, TypeVar
+from typing import Any, SupportsBytes, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -24,10 +25,11 @@ import orjson
 from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
+from kvstore.api.durations import parse_duration
 from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
-from kvstore.values import Compare, Count, Fence, Fencing, MaybeVersioned, Operation, Put, TxnStep
+from kvstore.values import AtomicUpdate, Compare, Count, Fence, Fencing, MaybeVersioned, Operation, Put, TxnStep
 
 T = TypeVar("T")
 S = TypeVar("S", bound=TxnStep)
@@ -110,13 +112,34 @@ def to_header_text(name: str, argument: object) -> str:
 
 
 def to_seconds(name: str, argument: object) -> float:
-    """Convert a duration in seconds to float. Raise BadRequest for NaN and for negative infinity."""
-    if isinstance(argument, bool | str) or not hasattr(argument, "__float__"):
-        raise TypeError(f"Invalid {name}: it must be a number of seconds, such as 2.5, not {type(argument).__name__}.")
+    """Convert a Duration to seconds. Raise BadRequest for invalid text, for NaN and for negative infinity."""
+    if isinstance(argument, timedelta):
+        argument = argument.total_seconds()
+    elif isinstance(argument, str):
+        argument = _parse_seconds(name, argument)
+    if isinstance(argument, bool) or not hasattr(argument, "__float__"):
+        raise TypeError(
+            f'Invalid {name}: it must be a number of seconds, a timedelta or text such as "5m", '
+            f"not {type(argument).__name__}."
+        )
     seconds = min(float(argument), SECONDS_MAX)
     if not seconds > -math.inf:
         raise _invalid_argument(name, f"{argument} is not a number of seconds")
     return seconds
+
+
+def _parse_seconds(name: str, text: str) -> float:
+    text = text.strip()
+    try:
+        return parse_duration(f"{text}s" if text[-1:].isdigit() else text)
+    except ValueError:
+        reason = f"{text!r} is not a duration; use seconds, or a number and a unit such as 250ms, 5m, 2h or 7d"
+        raise _invalid_argument(name, reason) from None
+
+
+def ttl_seconds(operation: Put | AtomicUpdate) -> float | None:
+    """Return the TTL of an operation that normalize_operation() has converted to seconds, or None if it has none."""
+    return cast("float | None", operation.ttl)
 
 
 def to_wait_seconds(argument: object) -> float | None:
@@ -174,6 +197,17 @@ def to_json_value(value: object) -> Any:
         raise TypeError(
             f"The value of a vote must be serializable as JSON (str, numbers, bool, None, list, dict): {error}"
         ) from None
+
+
+def to_json_bytes(data: object) -> bytes:
+    """Encode data as JSON. Raise TypeError for a type that JSON cannot hold, and ValueError for NaN or infinity."""
+    try:
+        encoded = msgspec.json.encode(data)
+    except TypeError as error:
+        raise TypeError(f"The data cannot be stored as JSON, so nothing was written: {error}") from None
+    if b"null" in encoded:  # msgspec encodes NaN and infinity as null, which would lose them silently.
+        json.dumps(msgspec.to_builtins(data), allow_nan=False, skipkeys=True)
+    return encoded
 
 
 def to_condition(if_match: MaybeVersioned | str | UnsetType, create: bool = False) -> str | UnsetType | None:

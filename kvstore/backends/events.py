@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
 from kvstore.errors import KvstoreError
+from kvstore.values import ANY_JSON, Decoded, decode_json
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -39,6 +40,43 @@ class Event(msgspec.Struct, frozen=True):
             UnicodeDecodeError: The value is not valid UTF-8.
         """
         return None if self.value is None else self.value.decode()
+
+    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+        """Decode the value as JSON.
+
+        Args:
+            type: The type to check the data against and convert it to, as for `get_json()`.
+
+        Returns:
+            The decoded data.
+
+        Raises:
+            ValueError: The event has no value, or the value is not valid JSON or does not have the type.
+        """
+        return decode_json(self.key, self.value, type)
+
+
+if TYPE_CHECKING:
+
+    class PutEvent(Event, frozen=True):
+        """For type checkers, a `put` event whose `value` and `text` are never None. At run time it is `Event`.
+
+        A watch with `values=True` yields `PutEvent | RemovalEvent`. Test `event.kind` to tell the two apart.
+        """
+
+        kind: Literal["put"]
+        value: bytes = b""
+
+        @property
+        def text(self) -> str: ...
+
+    class RemovalEvent(Event, frozen=True):
+        """For type checkers, a `delete` or `expire` event. At run time it is `Event`."""
+
+        kind: Literal["delete", "expire"]
+
+else:
+    PutEvent = RemovalEvent = Event
 
 
 class EventBatch(msgspec.Struct, frozen=True):

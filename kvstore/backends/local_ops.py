@@ -19,7 +19,7 @@ from kvstore import values
 from kvstore.api import limits, size_limits, validation
 from kvstore.api.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
 from kvstore.api.idempotency import legacy_messages
-from kvstore.backends.arguments import to_bytes
+from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen
 from kvstore.cluster.model.consistency import Level
@@ -74,8 +74,8 @@ def validate_file_operation(operation: values.Operation, level: Level) -> Valida
     if isinstance(operation, values.Put):
         validation.value_size(len(to_bytes(operation.value)), limits.VALUE_BYTES_MAX)
         validation.content_type(operation.content_type or limits.DEFAULT_CONTENT_TYPE)
-        if operation.ttl is not None:
-            validation.ttl_ms(operation.ttl * 1000)
+        if (ttl_s := ttl_seconds(operation)) is not None:
+            validation.ttl_ms(ttl_s * 1000)
     if not isinstance(operation, values.Get):
         validation.condition(_parse_condition(operation.if_match), level)
     raise last_checked
@@ -126,7 +126,8 @@ def _to_edit(step: values.Compare | values.TxnStep, level: Level) -> edits.Atomi
             None, _parse_condition(step.version), None if step.value is None else to_bytes(step.value)
         )
     fence = _parse_fence(step.fence, level, "written")
-    ttl_ms = 0 if isinstance(step, values.Delete) or step.ttl is None else validation.ttl_ms(step.ttl * 1000)
+    ttl_s = None if isinstance(step, values.Delete) else ttl_seconds(step)
+    ttl_ms = 0 if ttl_s is None else validation.ttl_ms(ttl_s * 1000)
     action = _to_action(step)
     return edits.AtomicOperation(
         action, validation.condition(_parse_condition(step.if_match), level), None, fence, ttl_ms

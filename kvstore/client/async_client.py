@@ -1,4 +1,4 @@
-"""The asynchronous client. Its methods for single keys are in keys.py and atomic_operations.py.
+"""The asynchronous client. It inherits its methods for keys from keys.py, batches.py and prefixes.py.
 
 sync_client.py offers the same methods without `await` and shows the same docstrings, so they must suit both clients.
 """
@@ -9,41 +9,48 @@ import asyncio
 import os
 import time
 import weakref
-from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from kvstore.backends import prefixes
+from kvstore.api import validation
 from kvstore.backends.arguments import (
-    normalize_batch_operation,
+    normalize_operation,
     optional,
     to_int,
     to_json_value,
-    to_limit,
-    to_list_options,
     to_owner,
     to_prefix,
     to_seconds,
     to_text,
     to_wait_seconds,
 )
-from kvstore.backends.store import BatchResults, Store
-from kvstore.client.base import exists_as_version_mismatch
+from kvstore.backends.events import PutEvent, RemovalEvent
+from kvstore.backends.store import Store
+from kvstore.client.batches import AsyncBatches
 from kvstore.client.keys import AsyncKeys
 from kvstore.client.lease_holder import AsyncLeaseHolder
 from kvstore.client.lease_renewer import Clock
-from kvstore.client.listing import KeyPager
 from kvstore.client.locks import AsyncElection, AsyncLock
+from kvstore.client.overloads import WatchOptions
+from kvstore.client.prefixes import AsyncPrefixes
+from kvstore.client.registration import AsyncRegistration
 from kvstore.client.session import AsyncSession
 from kvstore.client.watch import AsyncWatch
-from kvstore.errors import BadRequest, Exists
-from kvstore.values import Consistency, Count, Decision, Entry, LockInfo, LockInfos, Operation
+from kvstore.errors import BadRequest
+from kvstore.values import (
+    Consistency,
+    Data,
+    Decision,
+    Duration,
+    LockInfo,
+    LockInfos,
+    Put,
+)
 
 HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
 
 
-class AsyncClient(AsyncKeys):
+class AsyncClient(AsyncKeys, AsyncBatches, AsyncPrefixes):
     """An asynchronous client for a cluster, a local file or etcd.
 
     Create the client with `connect_async()` or `open_async()`. Close the client with `close()`, or use it in an `async
@@ -72,6 +79,7 @@ class AsyncClient(AsyncKeys):
         self._is_closed = False
         self._lease_holders: weakref.WeakSet[AsyncLeaseHolder] = weakref.WeakSet()
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
+        self._registrations: set[AsyncRegistration] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the client's settings, so that another process gets an equivalent client with its own connections."""
@@ -88,8 +96,10 @@ class AsyncClient(AsyncKeys):
         """Close the client's connections and watches, and end its waits for locks.
 
         A closed client cannot be used again. Closing a client does not release the locks that it holds. A closed client
-        stops renewing its locks, so they become free when their leases expire.
+        stops renewing its locks, so they become free when their leases expire. Its registered keys expire too.
         """
+        for registration in list(self._registrations):
+            await registration._stop_renewing()  # noqa: SLF001
         for holder in list(self._lease_holders):
             await holder.abandon()
         for watch in list(self._watches):
@@ -122,206 +132,23 @@ class AsyncClient(AsyncKeys):
         """
         return AsyncSession(self._open_store, consistency or self._consistency, header)
 
-    def pages(
-        self,
-        prefix: str = "",
-        *,
-        values: bool = False,
-        after: str | None = None,
-        limit: int | None = None,
-        start: str | None = None,
-        end: str | None = None,
-        reverse: bool = False,
-        delimiter: str | None = None,
-        consistency: Consistency | None = None,
-        r: Count | None = None,
-        timeout: float | None = None,
-    ) -> KeyPager:
-        """Create a cursor that reads the keys with a prefix one page at a time.
-
-        Most programs use `list()` instead of `pages()`.
-
-        Args:
-            prefix: List only the keys that start with this text. By default all keys are listed.
-            values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
-            after: Continue after this key or common prefix, in the order of the listing, for example to resume an
-                earlier listing.
-            limit: The maximum number of entries to list. By default all matching keys are listed.
-            start: List only this key and higher keys, also if `reverse` is True.
-            end: List only the keys below this key, also if `reverse` is True.
-            reverse: If True, list the keys in descending order.
-            delimiter: List one level of a hierarchy. The keys that contain this text after `prefix` are replaced by one
-                entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
-
-        Returns:
-            A cursor over the pages of the listing. Await the cursor's `next_page()` to get each page as a tuple of
-                entries, until the cursor's `is_over` is True. A page may be empty even though more pages follow.
-        """
-        return KeyPager(
-            self._open_store,
-            to_prefix("prefix", prefix),
-            to_prefix("after", after) or None,
-            to_limit(limit),
-            self._call_options(consistency, timeout, r=r),
-            values=values,
-            listing=to_list_options(start, end, reverse, delimiter),
-        )
-
-    async def list(
-        self,
-        prefix: str = "",
-        *,
-        values: bool = False,
-        after: str | None = None,
-        limit: int | None = None,
-        start: str | None = None,
-        end: str | None = None,
-        reverse: bool = False,
-        delimiter: str | None = None,
-        consistency: Consistency | None = None,
-        r: Count | None = None,
-        timeout: float | None = None,
-    ) -> AsyncIterator[Entry]:
-        """Iterate over the keys that start with a prefix, in byte order.
-
-        The keys are fetched one page at a time during the iteration, so the listing is not a snapshot.
-
-        Args:
-            prefix: List only the keys that start with this text. By default all keys are listed.
-            values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
-            after: Continue after this key or common prefix, in the order of the listing, for example to resume an
-                earlier listing.
-            limit: The maximum number of entries to list. By default all matching keys are listed.
-            start: List only this key and higher keys, also if `reverse` is True.
-            end: List only the keys below this key, also if `reverse` is True.
-            reverse: If True, list the keys in descending order.
-            delimiter: List one level of a hierarchy. The keys that contain this text after `prefix` are replaced by one
-                entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
-
-        Yields:
-            One `Entry` per key, or per common prefix.
-
-        Raises:
-            NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out, and can safely be retried.
-        """
-        pager = self.pages(
-            prefix,
-            values=values,
-            after=after,
-            limit=limit,
-            start=start,
-            end=end,
-            reverse=reverse,
-            delimiter=delimiter,
-            consistency=consistency,
-            r=r,
-            timeout=timeout,
-        )
-        async with aclosing(pager.read_ahead()) as pages:
-            async for page in pages:
-                for entry in page:
-                    yield entry
-
-    async def count(
-        self,
-        prefix: str = "",
-        *,
-        progress: prefixes.Progress | None = None,
-        consistency: Consistency | None = None,
-        r: Count | None = None,
-        timeout: float | None = None,
-    ) -> int:
-        """Count the keys that start with a prefix. The keys are counted page by page, so the count is not a snapshot.
-
-        Args:
-            prefix: Count only the keys that start with this text. By default all keys are counted.
-            progress: A function that is called after each page of keys with the number of keys counted so far. The
-                progress function must not block or call the client.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
-
-        Returns:
-            The number of keys.
-
-        Raises:
-            NotApplied: The request is invalid or not permitted, or the store is unavailable.
-            ReadFailed: The read failed or timed out, and can safely be retried.
-        """
-        prefix = to_text("prefix", prefix)
-        options = self._call_options(consistency, timeout, r=r)
-        return await prefixes.count(await self._open_store(), prefix, options, progress)
-
-    async def delete_prefix(
-        self,
-        prefix: str,
-        *,
-        all: bool = False,
-        progress: prefixes.Progress | None = None,
-        consistency: Consistency | None = None,
-        w: Count | None = None,
-        idempotency_key: str | None = None,
-        timeout: float | None = None,
-    ) -> int:
-        """Delete all keys that start with a prefix. The keys are deleted page by page, so the call is not atomic.
-
-        Args:
-            prefix: Delete the keys that start with this text.
-            all: Must be True if `prefix` is empty, to confirm that every key should be deleted.
-            progress: A function that is called after each page with the number of keys deleted so far. The progress
-                function must not block or call the client.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
-                waits for one replica.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
-                the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
-
-        Returns:
-            The number of deleted keys.
-
-        Raises:
-            BadRequest: `prefix` is empty, and `all` is not True.
-            NotApplied: The request was rejected or the store was unavailable, and no key was deleted.
-            OutcomeUnknown: Some keys may have been deleted, and others may remain. To delete the remaining keys, call
-                `delete_prefix()` again, with a new `idempotency_key` if you passed one.
-        """
-        prefix = to_text("prefix", prefix)
-        options = self._call_options(consistency, timeout, idempotency_key, w=w)
-        if not prefix and not all:
-            detail = "Invalid prefix: the prefix is empty. Nothing was deleted. To delete every key, pass all=True."
-            raise BadRequest(detail, code="bad-parameter", parameter="prefix")
-        return await prefixes.delete(await self._open_store(), prefix, options, progress)
-
+    @overload
+    def watch(
+        self, prefix: str = "", *, values: Literal[True], **options: Unpack[WatchOptions]
+    ) -> AsyncWatch[PutEvent | RemovalEvent, PutEvent]: ...
+    @overload
+    def watch(self, prefix: str = "", *, values: bool = False, **options: Unpack[WatchOptions]) -> AsyncWatch: ...
     def watch(
         self,
         prefix: str = "",
         *,
+        key: str | None = None,
         values: bool = False,
         initial: bool = False,
         after: str | None = None,
-        max_outage: float | None = None,
+        max_outage: Duration | None = None,
     ) -> AsyncWatch:
-        """Watch the keys that start with a prefix, and receive an `Event` for each change.
+        """Watch the keys that start with a prefix, or one key, and receive an `Event` for each change.
 
         A watch always delivers the latest state of each changed key. If a key changes several times, a watch may skip
         the intermediate versions. A watch never delivers an older version of a key after a newer one, unless the store
@@ -331,8 +158,10 @@ class AsyncClient(AsyncKeys):
 
         Args:
             prefix: Watch only the keys that start with this text. By default all keys are watched.
+            key: Watch exactly this key instead of a prefix.
             values: If True, `put` events contain the new value.
-            initial: If True, first deliver a `put` event for each key that already exists.
+            initial: If True, first deliver a `put` event for each key that already exists. The watch's
+                `initial_events()` and `has_initial_state` tell where these events end.
             after: The `id` of an event from an earlier watch. The new watch resumes just after the event with this
                 `id`.
             max_outage: The seconds that the watch may stay disconnected before it raises `Unavailable`. By default the
@@ -342,7 +171,7 @@ class AsyncClient(AsyncKeys):
             The watch, which is an iterator of events and a context manager.
 
         Raises:
-            BadRequest: `max_outage` is not above 0.
+            BadRequest: `max_outage` is not above 0, or both `prefix` and `key` are given.
             KvstoreError: A synchronous watch could not be started.
         """
         prefix = to_text("prefix", prefix)
@@ -350,69 +179,57 @@ class AsyncClient(AsyncKeys):
         if (limit_s := optional(to_seconds, "max_outage", max_outage)) is not None and limit_s <= 0:
             detail = "Invalid max_outage: it must be above 0 seconds, or None for no limit."
             raise BadRequest(detail, code="bad-parameter", parameter="max_outage")
-        watch = AsyncWatch(
-            self._open_store, prefix, values=bool(values), initial=initial, after=after, max_outage=limit_s
+        if key is not None:
+            if prefix:
+                detail = "Invalid watch: prefix and key cannot be combined. Pass the whole key as key."
+                raise BadRequest(detail, code="bad-parameter", parameter="key")
+            prefix = to_text("a key", key)
+            validation.key(prefix.encode())
+        watch: AsyncWatch = AsyncWatch(
+            self._open_store,
+            prefix,
+            values=bool(values),
+            initial=initial,
+            after=after,
+            max_outage=limit_s,
+            is_one_key=key is not None,
         )
         self._watches.add(watch)
         return watch
 
-    async def batch(
-        self,
-        operations: Sequence[Operation],
-        *,
-        consistency: Consistency | None = None,
-        r: Count | None = None,
-        w: Count | None = None,
-        idempotency_key: str | None = None,
-        timeout: float | None = None,
-    ) -> BatchResults:
-        """Run many independent operations in one request. Unlike a transaction, a batch is not atomic.
+    def register(
+        self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None
+    ) -> AsyncRegistration:
+        """Create a key that lives as long as this process. No request is sent until the registration starts.
 
-        Operations on the same key take effect in the order given. An operation that fails does not affect the other
-        operations of the batch.
+        A `with` block writes the key, renews its TTL in the background, and deletes it at the end. If the process
+        crashes, the key expires, and watches report an `expire` event. Each renewal is reported as a `put` event.
 
         Args:
-            operations: Up to 1,000 `Get`, `Put` and `Delete` objects, with at most 16 MiB of values in total.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
-                waits for one replica.
-            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
-                the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL. Use a different key in each process.
+            value: The value, as bytes or as a str, which is stored as UTF-8.
+            ttl: How long the key outlives a crash, at least one second. The key is renewed after a third of this time.
+            content_type: The media type to store with the value, as for `put()`.
 
         Returns:
-            One result per operation, in order. The result of a `Get` is a `Value` or None, and the result of a `Put` or
-                a `Delete` is a `Written`. The result of an operation that failed, or whose outcome is unknown, is a
-                `KvstoreError`.
+            The registration, which has not started yet.
 
         Raises:
-            TooLarge: The batch exceeds a size limit.
-            NotApplied: The whole batch was rejected or the store was unavailable, and nothing was written.
-            OutcomeUnknown: Each write in the batch may or may not have been applied.
-            ReadFailed: The batch contains only reads, and it failed or timed out.
+            BadRequest: `ttl` is below one second.
         """
-        operations = [*operations]
-        options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
-        steps = [normalize_batch_operation(operation) for operation in operations]
-        sent = [step for step in steps if not isinstance(step, BadRequest)]
-        outcomes = await (await self._open_store()).batch(sent, options)
-        if len(sent) == len(steps) and Exists not in map(type, outcomes):
-            return outcomes
-        results = iter(outcomes)
-        return [
-            step if isinstance(step, BadRequest) else exists_as_version_mismatch(operation, next(results))
-            for operation, step in zip(operations, steps, strict=True)
-        ]
+        put = normalize_operation(Put(key, value, ttl=ttl, content_type=content_type))
+        return AsyncRegistration(self._open_store, put, to_seconds("ttl", ttl), self._registrations)
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 
     def lock(
-        self, name: str, *, ttl: float = 10.0, wait: float | None = None, owner: str | None = None, permits: int = 1
+        self,
+        name: str,
+        *,
+        ttl: Duration = 10.0,
+        wait: Duration | None = None,
+        owner: str | None = None,
+        permits: int = 1,
     ) -> AsyncLock:
         """Create an object for a distributed lock. No request is sent until the lock is acquired.
 
@@ -436,7 +253,7 @@ class AsyncClient(AsyncKeys):
         owner = optional(to_owner, "owner", owner)
         return self._new_lease_holder(AsyncLock, name, owner, ttl, wait, permits)
 
-    async def locks(self, prefix: str = "", *, timeout: float | None = None) -> LockInfos:
+    async def locks(self, prefix: str = "", *, timeout: Duration | None = None) -> LockInfos:
         """List the locks that are currently held.
 
         Args:
@@ -455,7 +272,7 @@ class AsyncClient(AsyncKeys):
         timeout_s = optional(to_seconds, "timeout", timeout)
         return await (await self._open_store()).locks(prefix, timeout_s=timeout_s)
 
-    async def lock_info(self, name: str, *, timeout: float | None = None) -> LockInfo | None:
+    async def lock_info(self, name: str, *, timeout: Duration | None = None) -> LockInfo | None:
         """Look up who holds a lock, without trying to acquire it.
 
         Args:
@@ -474,7 +291,7 @@ class AsyncClient(AsyncKeys):
         timeout_s = optional(to_seconds, "timeout", timeout)
         return await (await self._open_store()).lock_info(name, timeout_s=timeout_s)
 
-    async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: float | None = None) -> Decision:
+    async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: Duration | None = None) -> Decision:
         """Propose a candidate in a vote, which is a one-time decision between clients.
 
         The first candidate that is proposed in a vote wins permanently, and every caller gets that same winner.
@@ -504,7 +321,7 @@ class AsyncClient(AsyncKeys):
         timeout_s = optional(to_seconds, "timeout", timeout)
         return await (await self._open_store()).propose(name, candidate, value, timeout_s=timeout_s)
 
-    async def vote_result(self, name: str, *, timeout: float | None = None) -> Decision | None:
+    async def vote_result(self, name: str, *, timeout: Duration | None = None) -> Decision | None:
         """Look up the decision of a vote, without proposing a candidate.
 
         Args:
@@ -524,7 +341,7 @@ class AsyncClient(AsyncKeys):
         return await (await self._open_store()).decision(name, timeout_s=timeout_s)
 
     def election(
-        self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
+        self, name: str, *, candidate: str | None = None, ttl: Duration = 10.0, wait: Duration | None = None
     ) -> AsyncElection:
         """Create an object for a leader election. No request is sent until the candidate tries to become the leader.
 
@@ -579,7 +396,13 @@ class AsyncClient(AsyncKeys):
         self._opened_in = (os.getpid(), loop)
 
     def _new_lease_holder(
-        self, kind: type[HolderType], name: str, owner: str | None, ttl: float, wait: float | None, permits: int = 1
+        self,
+        kind: type[HolderType],
+        name: str,
+        owner: str | None,
+        ttl: Duration,
+        wait: Duration | None,
+        permits: int = 1,
     ) -> HolderType:
         ttl_s = to_seconds("ttl", ttl)
         wait_s = to_wait_seconds(wait)

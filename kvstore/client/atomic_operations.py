@@ -6,7 +6,7 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Unpack, overload
 
 from msgspec import UNSET, UnsetType
 
@@ -15,6 +15,7 @@ from kvstore.backends.arguments import (
     normalize_operation,
 )
 from kvstore.client.base import ClientBase, exists_as_version_mismatch
+from kvstore.client.overloads import TxnOptions
 from kvstore.errors import Exists, NotFound
 from kvstore.values import (
     Append,
@@ -22,11 +23,15 @@ from kvstore.values import (
     Compare,
     Count,
     Data,
+    Delete,
+    Duration,
     Fence,
     Fencing,
+    Get,
     GetSet,
     Incr,
     MaybeVersioned,
+    Put,
     Touch,
     TxnStep,
     Value,
@@ -44,12 +49,12 @@ class AsyncAtomicOperations(ClientBase):
         *,
         min: int | None = None,
         max: int | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Atomically add to a counter, which is stored as a decimal integer.
 
@@ -60,7 +65,7 @@ class AsyncAtomicOperations(ClientBase):
             by: The amount to add to the counter, which may be negative.
             min: The lowest value that the counter may reach. By default the counter has no minimum.
             max: The highest value that the counter may reach. By default the counter has no maximum.
-            ttl: The seconds until the key expires, if this call creates the key. An existing key keeps its expiry time.
+            ttl: The time until the key expires, if this call creates the key. An existing key keeps its expiry time.
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
                 string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
                 exist. Without `if_match`, the write is unconditional.
@@ -95,13 +100,13 @@ class AsyncAtomicOperations(ClientBase):
         key: str,
         value: Data,
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         content_type: str | None = None,
         if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Written:
         """Atomically append data to the value of a key.
 
@@ -110,7 +115,7 @@ class AsyncAtomicOperations(ClientBase):
         Args:
             key: The key to append to, which is created if it does not exist.
             value: The data to append, as bytes or as a str, which is stored as UTF-8.
-            ttl: The seconds until the key expires, if this call creates the key. An existing key keeps its expiry time.
+            ttl: The time until the key expires, if this call creates the key. An existing key keeps its expiry time.
             content_type: The media type of the value, if this call creates the key.
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
                 string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
@@ -142,13 +147,13 @@ class AsyncAtomicOperations(ClientBase):
     async def touch(
         self,
         key: str,
-        ttl: float | None,
+        ttl: Duration | None,
         *,
         if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> bool:
         """Set or remove the TTL of a key without changing its value.
 
@@ -156,7 +161,7 @@ class AsyncAtomicOperations(ClientBase):
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            ttl: The key's new time to live in seconds, from 0.1 seconds to ten years. With `ttl=None`, the key never
+            ttl: The key's new time to live, from 0.1 seconds to ten years. With `ttl=None`, the key never
                 expires.
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
                 string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
@@ -186,19 +191,44 @@ class AsyncAtomicOperations(ClientBase):
             return False
         return True
 
+    async def get_and_touch(
+        self, key: str, ttl: Duration | None, *, fence: Fence | Fencing | None = None, timeout: Duration | None = None
+    ) -> Value | None:
+        """Atomically read a key and set its TTL, for example to extend a login session on each use.
+
+        `get_and_touch()` gives the key a new version, and always uses the strong consistency level.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            ttl: The key's new time to live, from 0.1 seconds to ten years. With `ttl=None`, the key never expires.
+            fence: The fencing token to send, as for `touch()`.
+            timeout: The time limit, as for `touch()`.
+
+        Returns:
+            The value with its new version and expiry, or None if the key does not exist.
+
+        Raises:
+            KvstoreError: The call failed, as for `touch()`. It is safe to call `get_and_touch()` again.
+        """
+        try:
+            found: Value = (await self.txn([Touch(key, ttl, fence=fence), Get(key, fence)], timeout=timeout))[1]
+        except NotFound:
+            return None
+        return found
+
     async def getset(
         self,
         key: str,
         value: Data,
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         keep_ttl: bool = False,
         content_type: str | None = None,
         if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Value | None:
         """Atomically write a value and return the value that it replaces.
 
@@ -207,7 +237,7 @@ class AsyncAtomicOperations(ClientBase):
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             value: The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB.
-            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
+            ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
             content_type: The media type to store with the value. The default content type is
@@ -239,6 +269,25 @@ class AsyncAtomicOperations(ClientBase):
         old: Value | None = await self._atomic_update(operation, w, idempotency_key, timeout)
         return old
 
+    @overload
+    async def txn(
+        self, operations: Iterable[Get], compare: Iterable[Compare] = (), **options: Unpack[TxnOptions]
+    ) -> list[Value | None]: ...
+    @overload
+    async def txn(
+        self,
+        operations: Iterable[Put | Delete | Append],
+        compare: Iterable[Compare] = (),
+        **options: Unpack[TxnOptions],
+    ) -> list[Written]: ...
+    @overload
+    async def txn(
+        self, operations: Iterable[Incr], compare: Iterable[Compare] = (), **options: Unpack[TxnOptions]
+    ) -> list[int]: ...
+    @overload
+    async def txn(
+        self, operations: Iterable[TxnStep], compare: Iterable[Compare] = (), **options: Unpack[TxnOptions]
+    ) -> list[Any]: ...
     async def txn(
         self,
         operations: Iterable[TxnStep],
@@ -246,7 +295,7 @@ class AsyncAtomicOperations(ClientBase):
         *,
         w: Count | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[Any]:
         """Run a transaction: apply all operations atomically, or none.
 
@@ -289,7 +338,7 @@ class AsyncAtomicOperations(ClientBase):
             raise error if index is None else exists_as_version_mismatch(operations[index], error) from None
 
     async def _atomic_update(
-        self, operation: AtomicUpdate, w: Count | None, idempotency_key: str | None, timeout: float | None
+        self, operation: AtomicUpdate, w: Count | None, idempotency_key: str | None, timeout: Duration | None
     ) -> Any:
         normalized = normalize_operation(operation)
         options = self._call_options("strong", timeout, idempotency_key, w=w)

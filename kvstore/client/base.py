@@ -18,6 +18,7 @@ from kvstore.errors import Exists, VersionMismatch
 from kvstore.values import (
     Consistency,
     Count,
+    Duration,
     Get,
     TxnStep,
 )
@@ -36,7 +37,7 @@ class ClientBase(ABC):
     def _call_options(
         self,
         consistency: Consistency | None,
-        timeout: float | None,
+        timeout: Duration | None,
         idempotency_key: str | None = None,
         *,
         r: Count | None = None,

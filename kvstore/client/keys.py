@@ -13,6 +13,7 @@ from kvstore.backends.arguments import (
     optional,
     to_bytes,
     to_fence,
+    to_json_bytes,
     to_text,
     to_version,
 )
@@ -22,10 +23,13 @@ from kvstore.client.compare_and_set import compare_and_write, write_if_value_equ
 from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
 from kvstore.errors import Exists, VersionMismatch
 from kvstore.values import (
+    ANY_JSON,
     Consistency,
     Count,
     Data,
+    Decoded,
     Delete,
+    Duration,
     Fence,
     Fencing,
     Get,
@@ -35,6 +39,8 @@ from kvstore.values import (
     Versioned,
     Written,
 )
+
+JSON_CONTENT_TYPE = "application/json"
 
 
 class AsyncKeys(AsyncAtomicOperations):
@@ -49,7 +55,7 @@ class AsyncKeys(AsyncAtomicOperations):
         fence: Fence | Fencing | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Value | None:
         """Read the value of a key.
 
@@ -89,7 +95,12 @@ class AsyncKeys(AsyncAtomicOperations):
         return await (await self._open_store()).read(operation, options)
 
     async def exists(
-        self, key: str, *, consistency: Consistency | None = None, r: Count | None = None, timeout: float | None = None
+        self,
+        key: str,
+        *,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: Duration | None = None,
     ) -> bool:
         """Check whether a key exists, without fetching its value.
 
@@ -121,13 +132,13 @@ class AsyncKeys(AsyncAtomicOperations):
         if_match: MaybeVersioned | str | UnsetType = UNSET,
         create: bool = False,
         fence: Fence | Fencing | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         keep_ttl: bool = False,
         content_type: str | None = None,
         consistency: Consistency | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Written:
         """Write a value under a key, replacing any existing value.
 
@@ -143,7 +154,7 @@ class AsyncKeys(AsyncAtomicOperations):
             create: If True, write only if the key does not exist. `create` cannot be combined with `if_match`.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
+            ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
             content_type: The media type to store with the value. The default content type is
@@ -183,7 +194,7 @@ class AsyncKeys(AsyncAtomicOperations):
         consistency: Consistency | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Written:
         """Delete a key. Deleting a key that does not exist succeeds.
 
@@ -219,6 +230,81 @@ class AsyncKeys(AsyncAtomicOperations):
         """
         return await self._write(Delete(key, if_match, fence), consistency, w, idempotency_key, timeout)
 
+    async def get_json(
+        self,
+        key: str,
+        type: type[Decoded] = ANY_JSON,
+        *,
+        fence: Fence | Fencing | None = None,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: Duration | None = None,
+    ) -> Decoded | None:
+        """Read a key, and decode its value as JSON.
+
+        To get the version too, or to tell a missing key from the JSON value `null`, call `get()` and `Value.json()`.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            type: The type to check the data against and convert it to, such as a dataclass, a msgspec struct or
+                `list[int]`. By default the result consists of plain dictionaries and lists, as with `json.loads()`.
+            fence: The fencing token to send, as for `get()`.
+            consistency: The consistency level, as for `get()`.
+            r: How many replicas must respond, as for `get()`.
+            timeout: The time limit, as for `get()`.
+
+        Returns:
+            The decoded data, or None if the key does not exist.
+
+        Raises:
+            ValueError: The value is not valid JSON, or does not have the type.
+            KvstoreError: The read failed, as for `get()`.
+        """
+        found = await self.get(key, fence=fence, consistency=consistency, r=r, timeout=timeout)
+        return None if found is None else found.json(type)
+
+    async def put_json(
+        self,
+        key: str,
+        data: object,
+        *,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
+        create: bool = False,
+        fence: Fence | Fencing | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        consistency: Consistency | None = None,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> Written:
+        """Encode data as JSON, and write it with the content type "application/json".
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            data: The data to store. Besides the types of JSON, it may contain dataclasses, msgspec structs, enums,
+                sets, dates, UUIDs, decimals and bytes. `get_json()` restores those if it is given their type.
+            if_match: The version that the key must have, as for `put()`.
+            create: If True, write only if the key does not exist.
+            fence: The fencing token to send, as for `put()`.
+            ttl: The value's time to live. By default the value never expires.
+            keep_ttl: If True and the key exists, keep its expiry time and ignore `ttl`.
+            consistency: The consistency level, as for `put()`.
+            w: How many replicas must have the write on disk, as for `put()`.
+            idempotency_key: Your own identifier for this write, as for `put()`.
+            timeout: The time limit, as for `put()`.
+
+        Returns:
+            The new version of the key, and how many replicas have stored it.
+
+        Raises:
+            TypeError: The data contains an object that cannot be encoded.
+            ValueError: The data contains NaN or infinity, which JSON cannot represent.
+            KvstoreError: The write failed, as for `put()`.
+        """
+        put = Put(key, to_json_bytes(data), if_match, create, fence, ttl, JSON_CONTENT_TYPE, keep_ttl)
+        return await self._write(put, consistency, w, idempotency_key, timeout)
+
     async def compare_and_set(
         self,
         key: str,
@@ -226,10 +312,10 @@ class AsyncKeys(AsyncAtomicOperations):
         value: Data | None,
         *,
         fence: Fence | Fencing | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         content_type: str | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Written:
         """Atomically write or delete a key if the key has the expected value or version.
 
@@ -243,7 +329,7 @@ class AsyncKeys(AsyncAtomicOperations):
             value: The new value, as bytes or as a str. With `value=None`, the key is deleted.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
+            ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
             content_type: The media type to store with the value. The default content type is
                 "application/octet-stream".
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
@@ -287,11 +373,11 @@ class AsyncKeys(AsyncAtomicOperations):
         function: UpdateFunction,
         *,
         fence: Fence | Fencing | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         keep_ttl: bool = False,
         content_type: str | None = None,
         keep_content_type: bool = False,
-        timeout: float = UPDATE_TIMEOUT_S,
+        timeout: Duration = UPDATE_TIMEOUT_S,
     ) -> Written | None:
         """Read a key, compute its new value with a function, and write the result without losing concurrent writes.
 
@@ -306,7 +392,7 @@ class AsyncKeys(AsyncAtomicOperations):
                 in the caller's thread and may run several times, so it should have no side effects.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            ttl: The value's time to live in seconds, from 0.1 seconds to ten years. By default the value never expires.
+            ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
             content_type: The media type to store with the value. The default content type is
@@ -353,7 +439,7 @@ class AsyncKeys(AsyncAtomicOperations):
         consistency: Consistency | None,
         w: Count | None,
         idempotency_key: str | None,
-        timeout: float | None,
+        timeout: Duration | None,
     ) -> Written:
         normalized = normalize_operation(operation)
         needs_strong = normalized.if_match is not UNSET or (isinstance(normalized, Put) and normalized.keep_ttl)

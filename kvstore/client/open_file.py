@@ -12,12 +12,14 @@ from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.sync_client import Client
-from kvstore.values import Consistency
+from kvstore.values import Consistency, Duration
 
 __all__ = ["open", "open_async"]
 
 
-def open(path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistency: Consistency | None = None) -> Client:
+def open(
+    path: str | os.PathLike[str], *, timeout: Duration = TIMEOUT_S, consistency: Consistency | None = None
+) -> Client:
     """Create a client that stores its data in a local file, without a server.
 
     Any number of processes on this host can use the file at the same time. Close the client with `close()`, or use it
@@ -36,7 +38,7 @@ def open(path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistenc
 
 
 def open_async(
-    path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistency: Consistency | None = None
+    path: str | os.PathLike[str], *, timeout: Duration = TIMEOUT_S, consistency: Consistency | None = None
 ) -> AsyncClient:
     """Create an asynchronous client that stores its data in a local file, without a server.
 

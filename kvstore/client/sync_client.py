@@ -6,27 +6,51 @@ or on the caller's own thread (calling_thread.py). The methods also take their d
 
 from __future__ import annotations
 
+import builtins
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack, cast, overload
 
 from msgspec import UNSET
 
-from kvstore.backends.store import CALLER, DirectReads, Store
+from kvstore.backends.events import PutEvent, RemovalEvent
+from kvstore.backends.store import CALLER, BatchResults, DirectReads, Store
 from kvstore.backends.unpatched import is_patched
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.background_loop import BackgroundLoop
+from kvstore.client.batches import KeysAndValues, distinct_keys, values_by_key
 from kvstore.client.calling_thread import CallingThread
 from kvstore.client.keys import AsyncKeys
+from kvstore.client.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
+from kvstore.client.registration import Registration
 from kvstore.client.session import AsyncSession
 from kvstore.client.sync_locks import Election, Lock
 from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
 from kvstore.client.watch import Watch
-from kvstore.errors import VersionMismatch
-from kvstore.values import Consistency, Count, Entry, Fence, Fencing, Value, Written
+from kvstore.errors import KvstoreError, VersionMismatch
+from kvstore.values import (
+    Append,
+    Compare,
+    Consistency,
+    Count,
+    Data,
+    Delete,
+    Duration,
+    Entry,
+    EntryWithValue,
+    Fence,
+    Fencing,
+    Get,
+    Incr,
+    Operation,
+    Put,
+    TxnStep,
+    Value,
+    Written,
+)
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")
@@ -104,8 +128,35 @@ class SyncKeys(ABC):
     append = _key_call(AsyncKeys.append)
     touch = _key_call(AsyncKeys.touch)
     getset = _key_call(AsyncKeys.getset)
-    txn = _key_call(AsyncKeys.txn)
+    get_and_touch = _key_call(AsyncKeys.get_and_touch)
+    get_json = _key_call(AsyncKeys.get_json)
+    put_json = _key_call(AsyncKeys.put_json)
     compare_and_set = _key_call(AsyncKeys.compare_and_set)
+
+    if TYPE_CHECKING:  # A wrapper keeps only the first overload of a method.
+
+        @overload
+        def txn(
+            self, operations: Iterable[Get], compare: Iterable[Compare] = (), **options: Unpack[TxnOptions]
+        ) -> list[Value | None]: ...
+        @overload
+        def txn(
+            self,
+            operations: Iterable[Put | Delete | Append],
+            compare: Iterable[Compare] = (),
+            **options: Unpack[TxnOptions],
+        ) -> list[Written]: ...
+        @overload
+        def txn(
+            self, operations: Iterable[Incr], compare: Iterable[Compare] = (), **options: Unpack[TxnOptions]
+        ) -> list[int]: ...
+        @overload
+        def txn(
+            self, operations: Iterable[TxnStep], compare: Iterable[Compare] = (), **options: Unpack[TxnOptions]
+        ) -> list[Any]: ...
+        def txn(self, *args: Any, **options: Any) -> Any: ...
+    else:
+        txn = _key_call(AsyncKeys.txn)
 
     @_documented_by(AsyncKeys.update)
     def update(
@@ -114,11 +165,11 @@ class SyncKeys(ABC):
         function: UpdateFunction,
         *,
         fence: Fence | Fencing | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         keep_ttl: bool = False,
         content_type: str | None = None,
         keep_content_type: bool = False,
-        timeout: float = UPDATE_TIMEOUT_S,
+        timeout: Duration = UPDATE_TIMEOUT_S,
     ) -> Written | None:
         """Read a key, compute its new value with a function, and write the result. See AsyncKeys.update()."""
         attempts = UpdateAttempts(timeout)
@@ -237,8 +288,60 @@ class Client(SyncKeys):
     get = _direct_first(SyncKeys.get)
     count = _blocking(AsyncClient.count)
     delete_prefix = _blocking(AsyncClient.delete_prefix)
-    batch = _blocking(AsyncClient.batch)
 
+    if TYPE_CHECKING:  # A wrapper keeps only the first overload of a method.
+
+        @overload
+        def batch(
+            self, operations: Sequence[Get], **options: Unpack[BatchOptions]
+        ) -> builtins.list[Value | KvstoreError | None]: ...
+        @overload
+        def batch(
+            self, operations: Sequence[Put | Delete], **options: Unpack[BatchOptions]
+        ) -> builtins.list[Written | KvstoreError]: ...
+        @overload
+        def batch(self, operations: Sequence[Operation], **options: Unpack[BatchOptions]) -> BatchResults: ...
+        def batch(self, *args: Any, **options: Any) -> Any: ...
+    else:
+        batch = _blocking(AsyncClient.batch)
+
+    @_documented_by(AsyncClient.get_many)
+    def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: Duration | None = None,
+    ) -> dict[str, Value]:
+        """Read any number of keys. See AsyncClient.get_many()."""
+        wanted = distinct_keys(keys)  # A generator must run on the caller's thread, because it may use this client.
+        return self._run(partial(self._async.get_many, wanted, consistency=consistency, r=r, timeout=timeout))
+
+    @_documented_by(AsyncClient.put_many)
+    def put_many(
+        self,
+        values: KeysAndValues,
+        *,
+        ttl: Duration | None = None,
+        content_type: str | None = None,
+        consistency: Consistency | None = None,
+        w: Count | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Write any number of keys. See AsyncClient.put_many()."""
+        by_key = values_by_key(values)  # A generator must run on the caller's thread, because it may use this client.
+        put_many = partial(self._async.put_many, ttl=ttl, content_type=content_type, consistency=consistency, w=w)
+        self._run(partial(put_many, by_key, timeout=timeout))
+
+    @overload
+    def list(
+        self, prefix: str = "", *, values: Literal[True], delimiter: None = None, **options: Unpack[ListingOptions]
+    ) -> Iterator[EntryWithValue]: ...
+    @overload
+    def list(
+        self, prefix: str = "", *, values: bool = False, delimiter: str | None = None, **options: Unpack[ListingOptions]
+    ) -> Iterator[Entry]: ...
     @_documented_by(AsyncClient.list)
     def list(
         self,
@@ -253,7 +356,7 @@ class Client(SyncKeys):
         delimiter: str | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Iterator[Entry]:
         """Iterate over the keys that start with a prefix, in byte order. See AsyncClient.list()."""
         pager = self._async.pages(
@@ -272,25 +375,43 @@ class Client(SyncKeys):
         while not pager.is_over:
             yield from self._run(pager.next_page)
 
+    @overload
+    def watch(
+        self, prefix: str = "", *, values: Literal[True], **options: Unpack[WatchOptions]
+    ) -> Watch[PutEvent | RemovalEvent, PutEvent]: ...
+    @overload
+    def watch(self, prefix: str = "", *, values: bool = False, **options: Unpack[WatchOptions]) -> Watch: ...
     @_documented_by(AsyncClient.watch)
     def watch(
         self,
         prefix: str = "",
         *,
+        key: str | None = None,
         values: bool = False,
         initial: bool = False,
         after: str | None = None,
-        max_outage: float | None = None,
+        max_outage: Duration | None = None,
     ) -> Watch:
         """Start watching the keys that start with a prefix. See AsyncClient.watch()."""
-        watch = self._async.watch(prefix, values=values, initial=initial, after=after, max_outage=max_outage)
+        watch = self._async.watch(prefix, key=key, values=values, initial=initial, after=after, max_outage=max_outage)
         return Watch(self._run, watch)
+
+    @_documented_by(AsyncClient.register)
+    def register(self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None) -> Registration:
+        """Create a key that lives as long as this process. See AsyncClient.register()."""
+        return Registration(self._run, self._async.register(key, value, ttl=ttl, content_type=content_type))
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 
     @_documented_by(AsyncClient.lock)
     def lock(
-        self, name: str, *, ttl: float = 10.0, wait: float | None = None, owner: str | None = None, permits: int = 1
+        self,
+        name: str,
+        *,
+        ttl: Duration = 10.0,
+        wait: Duration | None = None,
+        owner: str | None = None,
+        permits: int = 1,
     ) -> Lock:
         """Create an object for a distributed lock. See AsyncClient.lock()."""
         return Lock(self._run, self._async.lock(name, ttl=ttl, wait=wait, owner=owner, permits=permits))
@@ -302,7 +423,7 @@ class Client(SyncKeys):
 
     @_documented_by(AsyncClient.election)
     def election(
-        self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
+        self, name: str, *, candidate: str | None = None, ttl: Duration = 10.0, wait: Duration | None = None
     ) -> Election:
         """Create an object for a leader election. See AsyncClient.election()."""
         return Election(self._run, self._async.election(name, candidate=candidate, ttl=ttl, wait=wait))

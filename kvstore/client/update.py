@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from kvstore.backends.arguments import to_seconds
 from kvstore.errors import OutcomeUnknown, VersionMismatch
-from kvstore.values import Data, Value
+from kvstore.values import Data, Duration, Value
 
 UpdateFunction = Callable[[Value | None], Data | None]
 """Receives the current value of a key, or None if there is none. Returns the new value, or None for no change."""
@@ -19,8 +19,8 @@ UPDATE_TIMEOUT_S = 30.0
 class UpdateAttempts:
     """Counts the failed attempts of one update() call, and enforces its timeout."""
 
-    def __init__(self, timeout_s: float) -> None:
-        self._timeout_s = to_seconds("timeout", timeout_s)
+    def __init__(self, timeout: Duration) -> None:
+        self._timeout_s = to_seconds("timeout", timeout)
         self._end_s = time.monotonic() + self._timeout_s
         self._count = 0
 

@@ -1,163 +1,32 @@
-"""The watches that the client returns, in their asynchronous and synchronous forms.
-
-A backend's event stream can repeat events, deliver them late, or report that it has missed some. A watch remembers the
-version of each key under its prefix. It uses these versions to drop duplicate and outdated events, and to report the
-differences from a fresh listing after events were missed.
-"""
+"""The watches that the client returns, in their asynchronous and synchronous forms. See watched_keys.py too."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
-from collections import OrderedDict, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterable
-from contextlib import aclosing, suppress
-from typing import Any, Self
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
-from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.events import Event, EventBatch
-from kvstore.backends.store import CallOptions, Store, StoreOpener
+from kvstore.backends.store import StoreOpener
 from kvstore.client.outage import Outage
-from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
-from kvstore.values import Entry, ListPage
+from kvstore.client.watched_keys import WatchedKeys
+from kvstore.errors import OutcomeUnknown
 
-DELETED_KEYS_MAX = 100_000
-"""How many deleted keys a watch remembers, in order to drop late put events for those keys.
+if TYPE_CHECKING:  # With these defaults, `Watch` without parameters is a complete type.
+    import typing_extensions
 
-A node's change log has fewer entries than this, so puts older than these deletions can no longer arrive.
-"""
-NO_ID = "0"
-"""The id of a watch event that came from listing the keys. A watch that resumes from this id lists them again."""
-RETRY_S = 0.2
-"""The pause before a watch retries a listing that failed during an outage."""
-log = logging.getLogger("kvstore.client")
+    Change_co = typing_extensions.TypeVar("Change_co", bound=Event, covariant=True, default=Event)
+    Existing_co = typing_extensions.TypeVar("Existing_co", bound=Event, covariant=True, default=Event)
+else:
+    Change_co = TypeVar("Change_co", bound=Event, covariant=True)
+    Existing_co = TypeVar("Existing_co", bound=Event, covariant=True)
 
 
-class _PrefixView:
-    """Tracks the version of each key under a prefix, and turns a backend's event stream into ordered, unique events."""
-
-    def __init__(self, open_store: StoreOpener, prefix: str, values: bool, outage: Outage) -> None:
-        self._open_store = open_store
-        self._prefix = prefix
-        self._values = values
-        self._outage = outage
-        self._present: dict[str, str] = {}
-        """The latest known version of each key that exists."""
-        self._deleted: OrderedDict[str, str] = OrderedDict()
-        """The version of each recent deletion, oldest first."""
-        self._unreported: dict[str, str] = {}
-        """The versions of the keys that existed when the watch resumed. The application may not have seen them yet."""
-        self._was_reset = False
-
-    async def batches(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
-        """Yield an empty batch once the watch has started, and then each batch with new or missed events."""
-        store = await self._open_store()
-        try:
-            async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
-                batch = await anext(changes)
-                if not initial:
-                    async for entries in self._pages(store, with_values=False, retry=False):
-                        (self._unreported if after else self._present).update(
-                            (entry.key, entry.version) for entry in entries
-                        )
-                yield EventBatch(())
-                while True:
-                    events = [] if initial else await self._filter_new(store, batch.events)
-                    if batch.is_reset:
-                        self._was_reset = True
-                        log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
-                    if events or batch.is_reset:
-                        yield EventBatch(events, batch.is_reset)
-                    if initial or batch.is_reset:
-                        async for events in self._relist(store, reports_all=batch.reuses_versions):
-                            if events:
-                                yield EventBatch(events)
-                    batch = await self._next_batch(changes)
-                    initial = False
-        finally:
-            self._outage.cancel_warning()
-
-    async def _next_batch(self, changes: AsyncIterator[EventBatch]) -> EventBatch:
-        """Wait for the backend's next batch of events. Raise Unavailable if an outage exceeds its limit."""
-        while (batch := await self._outage.within_limit(anext(changes))).error is not None:
-            self._outage.failed(batch.error)
-        self._outage.succeeded()
-        return batch
-
-    async def _filter_new(self, store: Store, events: Iterable[Event]) -> list[Event]:
-        """Return the events that are newer than the known version of their key, and remember their versions."""
-        new = []
-        for event in events:
-            key = event.key
-            is_deleted = event.kind != "put"
-            known = (self._deleted[key], True) if key in self._deleted else (self._present.get(key, ""), False)
-            # After a reset, the deletion that is remembered may belong to a history that the store has lost.
-            may_be_back = self._was_reset and key in self._deleted and not is_deleted
-            if (event.version, is_deleted) > known or (may_be_back and await self._is_stored(store, event)):
-                new.append(self._remember(event))
-        return new
-
-    async def _is_stored(self, store: Store, event: Event) -> bool:
-        page = await self._page_with_retries(store, event.key, None, 1, with_values=False)
-        return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
-
-    def _remember(self, event: Event) -> Event:
-        for versions in (self._present, self._deleted, self._unreported):
-            versions.pop(event.key, None)
-        (self._present if event.kind == "put" else self._deleted)[event.key] = event.version
-        if len(self._deleted) > DELETED_KEYS_MAX:
-            self._deleted.popitem(last=False)
-        return event
-
-    async def _relist(self, store: Store, *, reports_all: bool) -> AsyncIterator[list[Event]]:
-        """List the watched keys with strong consistency, and yield an event for each change that the watch missed.
-
-        A listed version replaces the remembered one even if it is lower, which happens only if the store was restored
-        to an earlier state.
-        """
-        missing = self._unreported | self._present
-        async for entries in self._pages(store, with_values=self._values, retry=True):
-            for entry in entries:
-                missing.pop(entry.key, None)
-            changed = [entry for entry in entries if reports_all or entry.version != self._present.get(entry.key)]
-            yield [self._remember(Event(entry.key, "put", entry.version, entry.value, NO_ID)) for entry in changed]
-        yield [self._remember(Event(key, "delete", version, None, NO_ID)) for key, version in missing.items()]
-        if reports_all:
-            self._deleted.clear()
-
-    async def _pages(self, store: Store, *, with_values: bool, retry: bool) -> AsyncIterator[tuple[Entry, ...]]:
-        after = None
-        read = self._page_with_retries if retry else _read_page
-        while True:
-            page = await read(store, self._prefix, after, LIST_LIMIT_MAX, with_values=with_values)
-            yield page.entries
-            if (after := page.next) is None:
-                return
-
-    async def _page_with_retries(
-        self, store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool
-    ) -> ListPage:
-        async def attempt() -> ListPage | None:
-            try:
-                return await _read_page(store, prefix, after, limit, with_values=with_values)
-            except (Unavailable, NoNodeReachable, ReadFailed) as error:
-                self._outage.failed(error)
-                await asyncio.sleep(RETRY_S)
-                return None
-
-        while (page := await self._outage.within_limit(attempt())) is None:
-            pass
-        self._outage.succeeded()
-        return page
-
-
-async def _read_page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> ListPage:
-    return await store.page(prefix, after, limit, CallOptions("strong"), with_values=with_values)
-
-
-class AsyncWatch:
-    """A stream of changes to the keys with a prefix, created by `AsyncClient.watch()`.
+class AsyncWatch(Generic[Change_co, Existing_co]):
+    """A stream of changes to one key or to the keys with a prefix, created by `AsyncClient.watch()`.
 
     Read the watch's events with `async for`. An asynchronous watch starts when it is awaited, entered with `async
     with`, or first read. It is safe to cancel a wait for the watch's next event. An asynchronous watch reads ahead in a
@@ -173,10 +42,11 @@ class AsyncWatch:
         initial: bool,
         after: str | None,
         max_outage: float | None = None,
+        is_one_key: bool = False,
     ) -> None:
         """Create a watch that has not started yet. `opened` is a function that returns the client's open backend."""
         self._outage = Outage(prefix, max_outage)
-        self._batches = _PrefixView(opened, prefix, values, self._outage).batches(after, initial)
+        self._batches = WatchedKeys(opened, prefix, values, self._outage, is_one_key).batches(after, initial)
         self._next_batch: asyncio.Future[EventBatch] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
@@ -185,6 +55,10 @@ class AsyncWatch:
         self.resets = 0
         """How many times the watch may have missed changes, and has listed the watched keys again to catch up."""
         self._has_begun = False
+        self._wants_initial = initial
+        self._is_initial_fetched = not initial
+        self._is_past_initial = not initial
+        """True once `ready` cannot contain events of the initial state any more."""
         self.is_closed = False
         """True once the watch has been closed or has failed."""
 
@@ -203,6 +77,15 @@ class AsyncWatch:
         """The seconds since the watch noticed the current outage, or 0 if there is no outage."""
         return self._outage.duration_s or 0.0
 
+    @property
+    def has_initial_state(self) -> bool:
+        """True once the watch has returned an event for every key that existed when it started.
+
+        In a loop over the events, `has_initial_state` is already True at the last of these events. If no key exists,
+        it becomes True during `next()` or `initial_events()`. For a watch without `initial=True`, it is always True.
+        """
+        return self._is_past_initial or (self._is_initial_fetched and not self.ready)
+
     async def begin(self) -> Self:
         """Start the watch if it has not started yet. The watch sees every write that begins after this method returns.
 
@@ -216,7 +99,7 @@ class AsyncWatch:
             await self._fetch()
         return self
 
-    async def next(self, timeout: float | None = None) -> Event | None:
+    async def next(self, timeout: float | None = None) -> Change_co | None:
         """Wait for the next event, and return it.
 
         Args:
@@ -235,7 +118,28 @@ class AsyncWatch:
             async with asyncio.timeout(timeout):
                 while not self.ready and not self.is_closed:
                     await self._fetch()
-        return self.ready.popleft() if self.ready else None
+        return cast("Change_co", self.ready.popleft()) if self.ready else None
+
+    async def initial_events(self) -> Sequence[Existing_co]:
+        """Wait until the initial state is complete, and return its `put` events that have not been read yet.
+
+        The watch then continues with the changes. The watch must have been created with `initial=True`.
+
+        Returns:
+            One event for each existing key, or an empty list if no key exists.
+
+        Raises:
+            RuntimeError: The watch was created without `initial=True`, or was closed too early.
+            KvstoreError: The watch failed, as for `next()`.
+        """
+        if not self._wants_initial:
+            raise RuntimeError("The watch has no initial state. Create it with initial=True.")
+        while not self._is_initial_fetched and not self.is_closed:
+            await self._fetch()
+        if not self._is_initial_fetched:
+            raise RuntimeError("The watch was closed before its initial state was read.")
+        events = [] if self._is_past_initial else [self.ready.popleft() for _ in range(len(self.ready))]
+        return cast("list[Existing_co]", events)
 
     async def _fetch(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -246,7 +150,9 @@ class AsyncWatch:
             self._next_batch = None
             self._has_begun = True
             self.is_closed = _has_failed(next_batch)
+            self._is_past_initial = self._is_initial_fetched
             self.ready += next_batch.result().events
+            self._is_initial_fetched |= next_batch.result().is_current
             self.resets += next_batch.result().is_reset
             self._read_ahead()
 
@@ -266,6 +172,7 @@ class AsyncWatch:
         if self.is_closed:
             return
         self.is_closed = True
+        self._is_initial_fetched = self.has_initial_state  # Unread events are dropped.
         self.ready.clear()
         if self._loop is not asyncio.get_running_loop():  # The watch never started, or belongs to a parent process.
             return
@@ -285,7 +192,7 @@ class AsyncWatch:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Event:
+    async def __anext__(self) -> Change_co:
         if (event := await self.next()) is None:
             raise StopAsyncIteration
         return event
@@ -295,14 +202,16 @@ def _has_failed(task: asyncio.Future[EventBatch]) -> bool:
     return task.cancelled() or task.exception() is not None
 
 
-class Watch:
-    """A stream of changes to the keys with a prefix, created by `Client.watch()`.
+class Watch(Generic[Change_co, Existing_co]):
+    """A stream of changes to one key or to the keys with a prefix, created by `Client.watch()`.
 
     Read the watch's events with a `for` loop. The watch has already started when `Client.watch()` returns. Close the
     watch with `close()` from any thread, or use it in a `with` block.
     """
 
-    def __init__(self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any], watch: AsyncWatch) -> None:
+    def __init__(
+        self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any], watch: AsyncWatch[Change_co, Existing_co]
+    ) -> None:
         self._run = run
         self._watch = watch
         run(watch.begin)
@@ -325,7 +234,31 @@ class Watch:
         """The seconds since the watch noticed the current outage, or 0 if there is no outage."""
         return self._watch.disconnected_for
 
-    def next(self, timeout: float | None = None) -> Event | None:
+    @property
+    def has_initial_state(self) -> bool:
+        """True once the watch has returned an event for every key that existed when it started.
+
+        In a loop over the events, `has_initial_state` is already True at the last of these events. If no key exists,
+        it becomes True during `next()` or `initial_events()`. For a watch without `initial=True`, it is always True.
+        """
+        return self._watch.has_initial_state
+
+    def initial_events(self) -> Sequence[Existing_co]:
+        """Wait until the initial state is complete, and return its `put` events that have not been read yet.
+
+        The watch then continues with the changes. The watch must have been created with `initial=True`.
+
+        Returns:
+            One event for each existing key, or an empty list if no key exists.
+
+        Raises:
+            RuntimeError: The watch was created without `initial=True`, or was closed too early.
+            KvstoreError: The watch failed, as for `next()`.
+        """
+        events: Sequence[Existing_co] = self._run(self._watch.initial_events)
+        return events
+
+    def next(self, timeout: float | None = None) -> Change_co | None:
         """Wait for the next event, and return it.
 
         Args:
@@ -341,7 +274,7 @@ class Watch:
                 closed.
         """
         with suppress(IndexError):
-            return self._watch.ready.popleft()
+            return cast("Change_co", self._watch.ready.popleft())
         with suppress(OutcomeUnknown):  # the client was closed meanwhile
             return None if self._watch.is_closed else self._run(lambda: self._watch.next(timeout))
         return None
@@ -360,7 +293,7 @@ class Watch:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Event:
+    def __next__(self) -> Change_co:
         if (event := self.next()) is None:
             raise StopIteration
         return event

@@ -10,6 +10,7 @@ import pytest
 
 import kvstore
 from kvstore import Client, Compare, Delete, Event, Get, Incr, Put
+from kvstore.client import watched_keys
 from kvstore.client.stores import backend_kind
 from tests.support.client_helpers import next_changes, next_events
 from tests.support.cluster_harness import wait_until
@@ -94,3 +95,37 @@ async def test_cancelled_wait_loses_no_event(db: Client) -> None:
         await client.put("f/1", "")
         assert (await anext(watch)).key == "f/1"
     assert [event async for event in watch] == []
+
+
+def test_watch_of_one_key_ignores_longer_keys(db: Client, key: str) -> None:
+    db.put(key + "longer", "")
+    with db.watch(key=key, initial=True) as watch:
+        assert watch.initial_events() == []
+    db.put_json(key, 1)
+    with db.watch(key=key, values=True, initial=True) as watch:
+        assert [(event.key, event.json()) for event in watch.initial_events()] == [(key, 1)]
+        db.put(key + "longer", "changed")
+        db.delete(key)
+        assert next_changes(watch) == {("delete", key)}
+    for arguments in ({"key": ""}, {"prefix": "a", "key": "ab"}):
+        with pytest.raises(kvstore.BadRequest):
+            db.watch(**arguments)
+
+
+def test_watch_signals_the_end_of_its_initial_state(db: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watched_keys, "LIST_LIMIT_MAX", 2)
+    db.put_many({key + name: "" for name in "abcd"})
+    with db.watch(key, initial=True) as watch, db.watch(key, initial=True) as other:
+        assert not watch.has_initial_state
+        assert [next(watch) and watch.has_initial_state for _ in range(4)] == [False, False, False, True]
+        assert next(other).key == key + "a"
+        assert [event.key for event in other.initial_events()] == [key + name for name in "bcd"]
+        db.put_many({key + name: "" for name in "ef"})
+        next_events(other)
+        assert (other.has_initial_state, other.initial_events()) == (True, [])
+    with db.watch(key) as watch, pytest.raises(RuntimeError, match="initial=True"):
+        watch.initial_events()
+    with db.watch(key, initial=True) as watch:
+        pass
+    with pytest.raises(RuntimeError, match="closed"):
+        watch.initial_events()

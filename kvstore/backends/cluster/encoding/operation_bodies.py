@@ -15,7 +15,7 @@ from msgspec import UNSET
 from kvstore.api import paths
 from kvstore.api.durations import duration_text
 from kvstore.api.operation_json import BatchBody, BatchOperation, TxnBody, TxnComparison, TxnOperation
-from kvstore.backends.arguments import to_bytes
+from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.backends.cluster.encoding.requests import JSON, WITH_VALUE, fence_text, query_of, specific_fields
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions
@@ -77,12 +77,12 @@ def _operation_json(json_type: type[OperationT], step: TxnStep, set_value: _Valu
         set_value(operation, step.value if type(step.value) is bytes else to_bytes(step.value))
         if step.content_type is not None:
             operation.content_type = step.content_type
-        if step.ttl is not None:
-            operation.ttl = duration_text(step.ttl)
+        if (ttl_s := ttl_seconds(step)) is not None:
+            operation.ttl = duration_text(ttl_s)
     elif isinstance(step, Get):
         return operation
-    elif not isinstance(step, Delete) and step.ttl is not None:
-        operation.ttl = duration_text(step.ttl)
+    elif not isinstance(step, Delete) and (ttl_s := ttl_seconds(step)) is not None:
+        operation.ttl = duration_text(ttl_s)
     if step.if_match is None:
         operation.create = True
     elif isinstance(step.if_match, str):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.api import paths
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.backends.arguments import to_bytes
+from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed
@@ -56,7 +56,7 @@ def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False)
         body = to_bytes(step.value)
     # A write that is conditional on one version is safe to retry: once it is applied, that version never matches again.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
-    ttl_s = None if isinstance(step, Delete) else step.ttl
+    ttl_s = None if isinstance(step, Delete) else ttl_seconds(step)
     return Request(
         method, path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed, may_have_id=True
     )

@@ -1,0 +1,40 @@
+"""The keyword arguments that the overloads of a client method share.
+
+The overloads tell a type checker how a result depends on the arguments, for example that a listing with `values=True`
+has no entry without a value. Each class lists the arguments of one method that do not affect its result's type.
+"""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from kvstore.values import Consistency, Count, Duration
+
+
+class TxnOptions(TypedDict, total=False):
+    w: Count | None
+    idempotency_key: str | None
+    timeout: Duration | None
+
+
+class BatchOptions(TxnOptions, total=False):
+    consistency: Consistency | None
+    r: Count | None
+
+
+class ListingOptions(TypedDict, total=False):
+    after: str | None
+    limit: int | None
+    start: str | None
+    end: str | None
+    reverse: bool
+    consistency: Consistency | None
+    r: Count | None
+    timeout: Duration | None
+
+
+class WatchOptions(TypedDict, total=False):
+    key: str | None
+    initial: bool
+    after: str | None
+    max_outage: Duration | None

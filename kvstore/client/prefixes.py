@@ -1,0 +1,231 @@
+"""The methods that list, count and delete the keys with a prefix.
+
+The synchronous client shows these docstrings too, so they must not assume `await`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Literal, Unpack, overload
+
+from kvstore.backends import prefixes
+from kvstore.backends.arguments import (
+    to_limit,
+    to_list_options,
+    to_prefix,
+    to_text,
+)
+from kvstore.client.base import ClientBase
+from kvstore.client.listing import KeyPager
+from kvstore.client.overloads import ListingOptions
+from kvstore.errors import BadRequest
+from kvstore.values import (
+    Consistency,
+    Count,
+    Duration,
+    Entry,
+    EntryWithValue,
+)
+
+
+class AsyncPrefixes(ClientBase):
+    """The methods of AsyncClient that work through a range of keys page by page."""
+
+    def pages(
+        self,
+        prefix: str = "",
+        *,
+        values: bool = False,
+        after: str | None = None,
+        limit: int | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        delimiter: str | None = None,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: Duration | None = None,
+    ) -> KeyPager:
+        """Create a cursor that reads the keys with a prefix one page at a time.
+
+        Most programs use `list()` instead of `pages()`.
+
+        Args:
+            prefix: List only the keys that start with this text. By default all keys are listed.
+            values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
+            after: Continue after this key or common prefix, in the order of the listing, for example to resume an
+                earlier listing.
+            limit: The maximum number of entries to list. By default all matching keys are listed.
+            start: List only this key and higher keys, also if `reverse` is True.
+            end: List only the keys below this key, also if `reverse` is True.
+            reverse: If True, list the keys in descending order.
+            delimiter: List one level of a hierarchy. The keys that contain this text after `prefix` are replaced by one
+                entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
+
+        Returns:
+            A cursor over the pages of the listing. Await the cursor's `next_page()` to get each page as a tuple of
+                entries, until the cursor's `is_over` is True. A page may be empty even though more pages follow.
+        """
+        return KeyPager(
+            self._open_store,
+            to_prefix("prefix", prefix),
+            to_prefix("after", after) or None,
+            to_limit(limit),
+            self._call_options(consistency, timeout, r=r),
+            values=values,
+            listing=to_list_options(start, end, reverse, delimiter),
+        )
+
+    @overload
+    def list(
+        self, prefix: str = "", *, values: Literal[True], delimiter: None = None, **options: Unpack[ListingOptions]
+    ) -> AsyncIterator[EntryWithValue]: ...
+    @overload
+    def list(
+        self, prefix: str = "", *, values: bool = False, delimiter: str | None = None, **options: Unpack[ListingOptions]
+    ) -> AsyncIterator[Entry]: ...
+    async def list(
+        self,
+        prefix: str = "",
+        *,
+        values: bool = False,
+        after: str | None = None,
+        limit: int | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        delimiter: str | None = None,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: Duration | None = None,
+    ) -> AsyncIterator[Entry]:
+        """Iterate over the keys that start with a prefix, in byte order.
+
+        The keys are fetched one page at a time during the iteration, so the listing is not a snapshot.
+
+        Args:
+            prefix: List only the keys that start with this text. By default all keys are listed.
+            values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
+            after: Continue after this key or common prefix, in the order of the listing, for example to resume an
+                earlier listing.
+            limit: The maximum number of entries to list. By default all matching keys are listed.
+            start: List only this key and higher keys, also if `reverse` is True.
+            end: List only the keys below this key, also if `reverse` is True.
+            reverse: If True, list the keys in descending order.
+            delimiter: List one level of a hierarchy. The keys that contain this text after `prefix` are replaced by one
+                entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
+
+        Yields:
+            One `Entry` per key, or per common prefix.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out, and can safely be retried.
+        """
+        pager = self.pages(
+            prefix,
+            values=values,
+            after=after,
+            limit=limit,
+            start=start,
+            end=end,
+            reverse=reverse,
+            delimiter=delimiter,
+            consistency=consistency,
+            r=r,
+            timeout=timeout,
+        )
+        async with aclosing(pager.read_ahead()) as pages:
+            async for page in pages:
+                for entry in page:
+                    yield entry
+
+    async def count(
+        self,
+        prefix: str = "",
+        *,
+        progress: prefixes.Progress | None = None,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Count the keys that start with a prefix. The keys are counted page by page, so the count is not a snapshot.
+
+        Args:
+            prefix: Count only the keys that start with this text. By default all keys are counted.
+            progress: A function that is called after each page of keys with the number of keys counted so far. The
+                progress function must not block or call the client.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
+                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
+
+        Returns:
+            The number of keys.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out, and can safely be retried.
+        """
+        prefix = to_text("prefix", prefix)
+        options = self._call_options(consistency, timeout, r=r)
+        return await prefixes.count(await self._open_store(), prefix, options, progress)
+
+    async def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        all: bool = False,
+        progress: prefixes.Progress | None = None,
+        consistency: Consistency | None = None,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Delete all keys that start with a prefix. The keys are deleted page by page, so the call is not atomic.
+
+        Args:
+            prefix: Delete the keys that start with this text.
+            all: Must be True if `prefix` is empty, to confirm that every key should be deleted.
+            progress: A function that is called after each page with the number of keys deleted so far. The progress
+                function must not block or call the client.
+            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
+                consistency level.
+            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
+                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
+                waits for one replica.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            BadRequest: `prefix` is empty, and `all` is not True.
+            NotApplied: The request was rejected or the store was unavailable, and no key was deleted.
+            OutcomeUnknown: Some keys may have been deleted, and others may remain. To delete the remaining keys, call
+                `delete_prefix()` again, with a new `idempotency_key` if you passed one.
+        """
+        prefix = to_text("prefix", prefix)
+        options = self._call_options(consistency, timeout, idempotency_key, w=w)
+        if not prefix and not all:
+            detail = "Invalid prefix: the prefix is empty. Nothing was deleted. To delete every key, pass all=True."
+            raise BadRequest(detail, code="bad-parameter", parameter="prefix")
+        return await prefixes.delete(await self._open_store(), prefix, options, progress)

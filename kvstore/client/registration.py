@@ -1,0 +1,224 @@
+"""Keys that live as long as their process, in an asynchronous and a synchronous form.
+
+A registration writes its key with a TTL, and writes it again before it expires. Every write after the first is
+conditional on the version of the previous one. A process therefore never overwrites or deletes the key of a successor
+that has registered under the same name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from contextlib import suppress
+from typing import Self
+
+from msgspec.structs import replace
+
+from kvstore.backends.store import CallOptions, Store, StoreOpener
+from kvstore.client.lease_renewer import RENEW_AFTER, RETRY_AFTER
+from kvstore.client.sync_locks import RunOnLoop
+from kvstore.errors import BadRequest, ConditionFailed, KvstoreError, NotApplied, OutcomeUnknown
+from kvstore.values import Delete, Get, Put
+
+TTL_S_MIN = 1.0
+"""The shortest TTL of a registered key. With a shorter one, the key would expire during an ordinary failover."""
+RETRY_S_MAX = 1.0
+"""The longest pause after a failed renewal, so that a key with a long TTL returns soon after an outage."""
+DELETE_ATTEMPTS = 2
+"""A delete fails once if a cancelled renewal is applied just before it."""
+log = logging.getLogger("kvstore.client")
+
+
+class AsyncRegistration:
+    """A key that lives as long as this process, created by `AsyncClient.register()`.
+
+    If the key expires during an outage or is deleted, the registration writes it again. If another client overwrites
+    the key, the registration leaves that value alone, and writes its own again only once the key is gone.
+
+    An asynchronous registration is renewed by a task, so its key expires if the event loop is blocked for too long.
+    """
+
+    def __init__(self, opened: StoreOpener, put: Put, ttl_s: float, started: set[AsyncRegistration]) -> None:
+        """Create a registration that has not started yet. It is a member of the set `started` while it runs."""
+        if ttl_s < TTL_S_MIN:
+            detail = f"Invalid ttl: a registered key needs at least {TTL_S_MIN:g} s. Nothing was sent."
+            raise BadRequest(detail, code="bad-parameter", parameter="ttl")
+        self.key = put.key
+        """The registered key."""
+        self._open_store = opened
+        self._put = put
+        self._ttl_s = ttl_s
+        self._started = started
+        self._pid = os.getpid()
+        self._task: asyncio.Task[None] | None = None
+        self._version: str | None = None
+        """The version of the last confirmed write, or None if the key was found to be gone or overwritten."""
+        self._is_unconfirmed = False
+        """True if a later write may have been applied without a confirmation."""
+        self._written_s = 0.0
+
+    @property
+    def is_registered(self) -> bool:
+        """True if the last renewal found this registration's key or wrote it again, and the TTL has not ended since."""
+        return self in self._started and self._version is not None and time.monotonic() < self._written_s + self._ttl_s
+
+    async def start(self) -> None:
+        """Write the key, replacing any existing value, and renew it in the background until `close()`.
+
+        Raises:
+            RuntimeError: The registration has already started.
+            KvstoreError: The key could not be written, as for `put()`.
+        """
+        if self in self._started:
+            raise RuntimeError(f"The key {self.key!r} is already registered by this object.")
+        self._started.add(self)
+        self._pid = os.getpid()
+        self._version = None
+        try:
+            store = await self._open_store()
+            await self._write(store, self._put, CallOptions("strong"))
+        except BaseException:
+            self._started.discard(self)
+            raise
+        if self in self._started:  # It may have been closed meanwhile.
+            self._task = asyncio.get_running_loop().create_task(self._keep_alive(store), name=f"renew {self.key}")
+
+    async def close(self) -> None:
+        """Stop renewing the key, and delete it unless another client has overwritten it.
+
+        If the store is unavailable, `close()` logs a warning, and the key expires by itself. Closing a registration
+        twice, or in a forked child process, has no effect.
+        """
+        if not await self._stop_renewing():
+            return
+        try:
+            await self._delete(await self._open_store())
+        except KvstoreError as error:
+            log.warning("the registered key %r could not be deleted, and will expire: %s", self.key, error)
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def _stop_renewing(self) -> bool:
+        """End the renewals. Return False if this process was not renewing the key."""
+        if self not in self._started or self._pid != os.getpid():
+            return False
+        self._started.discard(self)
+        task = self._task
+        if task is not None and task.get_loop() is asyncio.get_running_loop() and task.cancel():
+            await asyncio.wait([task])
+        return True
+
+    async def _keep_alive(self, store: Store) -> None:
+        interval_s = self._ttl_s * RENEW_AFTER
+        options = CallOptions("strong", timeout_s=min(store.timeout_s, max(2 * interval_s, 2 * TTL_S_MIN)))
+        pause_s = self._written_s + interval_s - time.monotonic()
+        was_registered = True
+        while self in self._started:
+            await asyncio.sleep(pause_s)
+            began_s = time.monotonic()
+            try:
+                await self._renew(store, options)
+            except Exception as error:
+                problem = f"it could not be renewed: {error}"
+                pause_s = min(self._ttl_s * RETRY_AFTER, RETRY_S_MAX)
+            else:
+                problem = "another client has overwritten it"
+                pause_s = began_s + interval_s - time.monotonic()
+            if self.is_registered and not was_registered:
+                log.warning("the key %r is registered again", self.key)
+            elif was_registered and not self.is_registered:
+                log.warning("the key %r is no longer registered, because %s", self.key, problem)
+            was_registered = self.is_registered
+
+    async def _renew(self, store: Store, options: CallOptions) -> None:
+        """Write the key again, unless it holds the value of another client."""
+        if self._version is not None:
+            with suppress(ConditionFailed):
+                await self._write(store, replace(self._put, if_match=self._version), options)
+                return
+        is_absent = not await self._find_own_version(store, options)
+        if is_absent or self._version is not None:
+            await self._write(store, replace(self._put, if_match=self._version), options)
+
+    async def _write(self, store: Store, put: Put, options: CallOptions) -> None:
+        sent_s = time.monotonic()
+        was_unconfirmed = self._is_unconfirmed
+        self._is_unconfirmed = True
+        try:
+            self._version = (await store.write(put, options)).version
+        except NotApplied:
+            self._is_unconfirmed = was_unconfirmed
+            raise
+        self._is_unconfirmed = False
+        self._written_s = sent_s
+
+    async def _find_own_version(self, store: Store, options: CallOptions) -> bool:
+        """Read the key, and remember its version if this registration wrote it. Return True if the key exists."""
+        found = await store.read(Get(self.key), options)
+        is_own = found is not None and (
+            found.version == self._version or (self._is_unconfirmed and found.value == self._put.value)
+        )
+        self._version = found.version if found is not None and is_own else None
+        return found is not None
+
+    async def _delete(self, store: Store) -> None:
+        options = CallOptions("strong")
+        for _ in range(DELETE_ATTEMPTS):
+            if self._is_unconfirmed:
+                await self._find_own_version(store, options)
+            if self._version is None:
+                return
+            with suppress(ConditionFailed):
+                await store.write(Delete(self.key, self._version), options)
+                return
+
+
+class Registration:
+    """A key that lives as long as this process, created by `Client.register()`.
+
+    If the key expires during an outage or is deleted, the registration writes it again. If another client overwrites
+    the key, the registration leaves that value alone, and writes its own again only once the key is gone.
+    """
+
+    def __init__(self, run: RunOnLoop, registration: AsyncRegistration) -> None:
+        self._run = run
+        self._registration = registration
+        self.key = registration.key
+        """The registered key."""
+
+    @property
+    def is_registered(self) -> bool:
+        """True if the last renewal found this registration's key or wrote it again, and the TTL has not ended since."""
+        return self._registration.is_registered
+
+    def start(self) -> None:
+        """Write the key, replacing any existing value, and renew it in the background until `close()`.
+
+        Raises:
+            RuntimeError: The registration has already started.
+            KvstoreError: The key could not be written, as for `put()`.
+        """
+        self._run(self._registration.start)
+
+    def close(self) -> None:
+        """Stop renewing the key, and delete it unless another client has overwritten it.
+
+        If the store is unavailable, `close()` logs a warning, and the key expires by itself. Closing a registration
+        twice, or in a forked child process, has no effect.
+        """
+        with suppress(RuntimeError, OutcomeUnknown):  # Closing the client has already ended the renewals.
+            self._run(self._registration.close)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,177 @@
+"""Turns a backend's event stream into the ordered, unique events that a watch delivers.
+
+A backend's event stream can repeat events, deliver them late, or report that it has missed some. A watch remembers the
+version of each key under its prefix. It uses these versions to drop duplicate and outdated events, and to report the
+differences from a fresh listing after events were missed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import aclosing
+
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.store import CallOptions, Store, StoreOpener
+from kvstore.client.outage import Outage
+from kvstore.errors import NoNodeReachable, ReadFailed, Unavailable
+from kvstore.values import Entry, ListPage
+
+DELETED_KEYS_MAX = 100_000
+"""How many deleted keys a watch remembers, in order to drop late put events for those keys.
+
+A node's change log has fewer entries than this, so puts older than these deletions can no longer arrive.
+"""
+NO_ID = "0"
+"""The id of a watch event that came from listing the keys. A watch that resumes from this id lists them again."""
+RETRY_S = 0.2
+"""The pause before a watch retries a listing that failed during an outage."""
+log = logging.getLogger("kvstore.client")
+
+
+class WatchedKeys:
+    """Tracks the version of each key under a prefix, and turns a backend's event stream into ordered, unique events."""
+
+    def __init__(self, open_store: StoreOpener, prefix: str, values: bool, outage: Outage, is_one_key: bool) -> None:
+        """With `is_one_key`, `prefix` is the only key to watch, and the longer keys in the stream are dropped."""
+        self._is_one_key = is_one_key
+        self._open_store = open_store
+        self._prefix = prefix
+        self._values = values
+        self._outage = outage
+        self._present: dict[str, str] = {}
+        """The latest known version of each key that exists."""
+        self._deleted: OrderedDict[str, str] = OrderedDict()
+        """The version of each recent deletion, oldest first."""
+        self._unreported: dict[str, str] = {}
+        """The versions of the keys that existed when the watch resumed. The application may not have seen them yet."""
+        self._was_reset = False
+
+    async def batches(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
+        """Yield an empty batch once the watch has started, and then each batch with new or missed events.
+
+        With `initial`, the last batch of the initial state has `is_current` set.
+        """
+        store = await self._open_store()
+        try:
+            async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
+                batch = await anext(changes)
+                if not initial:
+                    async for entries in self._pages(store, with_values=False, retry=False):
+                        (self._unreported if after else self._present).update(
+                            (entry.key, entry.version) for entry in entries
+                        )
+                yield EventBatch(())
+                while True:
+                    events = [] if initial else await self._filter_new(store, batch.events)
+                    if batch.is_reset:
+                        self._was_reset = True
+                        log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
+                    if events or batch.is_reset:
+                        yield EventBatch(events, batch.is_reset)
+                    if initial:
+                        async for page in self._initial_state(store):
+                            yield page
+                    elif batch.is_reset:
+                        async for events in self._relist(store, reports_all=batch.reuses_versions):
+                            if events:
+                                yield EventBatch(events)
+                    batch = await self._next_batch(changes)
+                    initial = False
+        finally:
+            self._outage.cancel_warning()
+
+    async def _initial_state(self, store: Store) -> AsyncIterator[EventBatch]:
+        """Yield the existing keys. Each page is held back until it is known whether more keys follow."""
+        previous: list[Event] = []
+        async for events in self._relist(store, reports_all=False):
+            if events and previous:
+                yield EventBatch(previous)
+            previous = events or previous
+        yield EventBatch(previous, is_current=True)
+
+    async def _next_batch(self, changes: AsyncIterator[EventBatch]) -> EventBatch:
+        """Wait for the backend's next batch of events. Raise Unavailable if an outage exceeds its limit."""
+        while (batch := await self._outage.within_limit(anext(changes))).error is not None:
+            self._outage.failed(batch.error)
+        self._outage.succeeded()
+        return batch
+
+    async def _filter_new(self, store: Store, events: Iterable[Event]) -> list[Event]:
+        """Return the events that are newer than the known version of their key, and remember their versions."""
+        new = []
+        for event in events:
+            key = event.key
+            if self._is_one_key and key != self._prefix:
+                continue
+            is_deleted = event.kind != "put"
+            known = (self._deleted[key], True) if key in self._deleted else (self._present.get(key, ""), False)
+            # After a reset, the deletion that is remembered may belong to a history that the store has lost.
+            may_be_back = self._was_reset and key in self._deleted and not is_deleted
+            if (event.version, is_deleted) > known or (may_be_back and await self._is_stored(store, event)):
+                new.append(self._remember(event))
+        return new
+
+    async def _is_stored(self, store: Store, event: Event) -> bool:
+        page = await self._page_with_retries(store, event.key, None, 1, with_values=False)
+        return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
+
+    def _remember(self, event: Event) -> Event:
+        for versions in (self._present, self._deleted, self._unreported):
+            versions.pop(event.key, None)
+        (self._present if event.kind == "put" else self._deleted)[event.key] = event.version
+        if len(self._deleted) > DELETED_KEYS_MAX:
+            self._deleted.popitem(last=False)
+        return event
+
+    async def _relist(self, store: Store, *, reports_all: bool) -> AsyncIterator[list[Event]]:
+        """List the watched keys with strong consistency, and yield an event for each change that the watch missed.
+
+        A listed version replaces the remembered one even if it is lower, which happens only if the store was restored
+        to an earlier state.
+        """
+        missing = self._unreported | self._present
+        async for entries in self._pages(store, with_values=self._values, retry=True):
+            for entry in entries:
+                missing.pop(entry.key, None)
+            changed = [entry for entry in entries if reports_all or entry.version != self._present.get(entry.key)]
+            yield [self._remember(Event(entry.key, "put", entry.version, entry.value, NO_ID)) for entry in changed]
+        yield [self._remember(Event(key, "delete", version, None, NO_ID)) for key, version in missing.items()]
+        if reports_all:
+            self._deleted.clear()
+
+    async def _pages(self, store: Store, *, with_values: bool, retry: bool) -> AsyncIterator[tuple[Entry, ...]]:
+        after = None
+        limit = 1 if self._is_one_key else LIST_LIMIT_MAX
+        read = self._page_with_retries if retry else _read_page
+        while True:
+            page = await read(store, self._prefix, after, limit, with_values=with_values)
+            if self._is_one_key and page.entries:  # A key sorts before all longer keys that start with it.
+                yield page.entries if page.entries[0].key == self._prefix else ()
+                return
+            yield page.entries
+            if (after := page.next) is None:
+                return
+
+    async def _page_with_retries(
+        self, store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool
+    ) -> ListPage:
+        async def attempt() -> ListPage | None:
+            try:
+                return await _read_page(store, prefix, after, limit, with_values=with_values)
+            except (Unavailable, NoNodeReachable, ReadFailed) as error:
+                self._outage.failed(error)
+                await asyncio.sleep(RETRY_S)
+                return None
+
+        while (page := await self._outage.within_limit(attempt())) is None:
+            pass
+        self._outage.succeeded()
+        return page
+
+
+async def _read_page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> ListPage:
+    return await store.page(prefix, after, limit, CallOptions("strong"), with_values=with_values)
