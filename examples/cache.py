@@ -5,18 +5,16 @@ that placeholder is unchanged. A writer deletes the key after it updates the row
 a row that was read before an update is never cached after it.
 """
 
-import os
 import sqlite3
 from contextlib import closing, suppress
 
 import kvstore
 
-ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
 TTL_S = 60
 """Limits how long a stale row stays cached if a writer crashes between updating the row and deleting the key."""
 
 
-def price_of(client, database, item):
+def price_of(client: kvstore.Client, database: sqlite3.Connection, item: str) -> tuple[int, str]:
     """Return an item's price, and whether it came from the "cache" or the "database"."""
     key = f"cache/price/{item}"
     found = client.get(key)
@@ -29,14 +27,14 @@ def price_of(client, database, item):
     return price, "database"
 
 
-def set_price(client, database, item, price):
+def set_price(client: kvstore.Client, database: sqlite3.Connection, item: str, price: int) -> None:
     with database:
         database.execute("REPLACE INTO prices VALUES (?, ?)", [item, price])
     client.delete(f"cache/price/{item}")
 
 
-def main():
-    client = kvstore.connect(ENDPOINTS, timeout=30, consistency="strong")
+def main() -> None:
+    client = kvstore.connect(timeout=30, consistency="strong")
     with client, closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE prices (item TEXT PRIMARY KEY, price INTEGER)")
         for new_price in range(1, 6):

@@ -6,17 +6,15 @@ which leads until it is stopped. Start it twice with different names and stop th
 
 import asyncio
 import math
-import os
 import sys
 
 import kvstore
 
-ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
 MEMBERS = ("Ada", "Grace", "Edsger")
 STEPS_EACH = 2
 
 
-async def lead(client, name, steps=STEPS_EACH):
+async def lead(client: kvstore.AsyncClient, name: str, steps: float = STEPS_EACH) -> None:
     """Wait to be elected, advance `steps` steps, and resign. If a leader crashes, its 5 s lease must expire first."""
     left = steps
     while left:
@@ -32,25 +30,25 @@ async def lead(client, name, steps=STEPS_EACH):
             print(f"{name} lost the leadership, and is a candidate again", flush=True)
 
 
-async def follow(client, name):
+async def follow(client: kvstore.AsyncClient, name: str) -> None:
     """Print each step that the leader writes. A follower does not need to know which member is the leader."""
-    async with client.watch("band/step", values=True, initial=True) as orders:
+    async with client.watch(key="band/step", values=True, initial=True) as orders:
         async for order in orders:
-            step = int(order.value)
+            step = int(order.value) if order.kind == "put" else 0
             print(f"  {name} is at step {step}")
             if step >= STEPS_EACH * len(MEMBERS):
                 return
 
 
-async def main():
-    async with kvstore.connect(ENDPOINTS, timeout=30) as client:
+async def main() -> None:
+    async with kvstore.connect(timeout=30) as client:
         await client.put("band/step", "0", consistency="strong")
-        await asyncio.gather(*(role(client, name) for name in MEMBERS for role in (lead, follow)))
+        await asyncio.gather(*(role for name in MEMBERS for role in (lead(client, name), follow(client, name))))
         print("all have led, and all have followed")
 
 
-async def one_member(name):
-    async with kvstore.connect(ENDPOINTS, timeout=30) as client:
+async def one_member(name: str) -> None:
+    async with kvstore.connect(timeout=30) as client:
         await lead(client, name, steps=math.inf)
 
 

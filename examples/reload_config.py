@@ -1,32 +1,31 @@
 """Live configuration: the application reads its settings once, and a watch keeps them up to date without polling."""
 
-import os
 import threading
 import time
+from collections.abc import Iterator
 
 import kvstore
 
-ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
 
-
-def settings(client, prefix):
-    """Yield the settings under a prefix as a dict, again after each change.
+def settings(client: kvstore.Client, prefix: str) -> Iterator[dict[str, str]]:
+    """Yield the settings under a prefix as a dict: first all of them, and then again after each change.
 
     Intermediate states may be skipped, but the latest state always arrives. Keys arrive one at a time, so settings that
     must change together belong in one value.
     """
-    current = {}
     with client.watch(prefix, values=True, initial=True) as events:
+        current = {event.key.removeprefix(prefix): event.text for event in events.initial_events()}
+        yield dict(current)
         for event in events:
             name = event.key.removeprefix(prefix)
             if event.kind == "put":
-                current[name] = event.value.decode()
+                current[name] = event.text
             else:  # The key was deleted or has expired.
                 current.pop(name, None)
             yield dict(current)
 
 
-def operate(client):
+def operate(client: kvstore.Client) -> None:
     """Simulate an operator who changes the settings while the application runs."""
     client.put("shop/config/banner", "Sale!", ttl=2)
     for colour in ("red", "yellow", "green"):
@@ -34,8 +33,8 @@ def operate(client):
         client.put("shop/config/colour", colour)
 
 
-def main():
-    with kvstore.connect(ENDPOINTS, timeout=30) as client:
+def main() -> None:
+    with kvstore.connect(timeout=30) as client:
         client.put("shop/config/colour", "blue")
         operator = threading.Thread(target=operate, args=[client])
         operator.start()

@@ -23,6 +23,7 @@ LAST_LINES = {
     "leader": "all have led, and all have followed",
     "rate_limiter": "20 of 40 requests were allowed",
     "reload_config": "running with {'colour': 'green'}",
+    "service_discovery": "one instance has stopped, and the other has expired",
 }
 
 
