@@ -18,7 +18,7 @@ import hashlib
 import mimetypes
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path, PurePosixPath
@@ -197,10 +197,11 @@ class DirectoryEntry:
     """The reason why the entry cannot be read, or None if it can."""
 
 
-def walk_directory(root: Path) -> Iterator[DirectoryEntry]:
+def walk_directory(root: Path, is_excluded: Callable[[DirectoryEntry], bool] | None = None) -> Iterator[DirectoryEntry]:
     """Yield every entry under a directory, sorted by name within each directory, without following symbolic links.
 
-    An unreadable directory is yielded twice, and the second entry has a `skip_reason`.
+    An unreadable directory is yielded twice, and the second entry has a `skip_reason`. An entry for which
+    `is_excluded` returns True is left out, together with everything under it.
     """
     pending = [""]
     while pending:
@@ -212,6 +213,8 @@ def walk_directory(root: Path) -> Iterator[DirectoryEntry]:
             yield DirectoryEntry(parent or ".", True, f"cannot be read: {error.strerror}")
             continue
         entries = [_classify(child, f"{parent}/{child.name}" if parent else child.name) for child in children]
+        if is_excluded is not None:
+            entries = [entry for entry in entries if not is_excluded(entry)]
         yield from entries
         pending.extend(entry.path for entry in reversed(entries) if entry.is_directory)
 

@@ -1,8 +1,8 @@
 """The options, the client setup and the final report that the `import` and `export` commands share.
 
-Both commands resume after an interruption by skipping every key whose value, content type and expiry time already
-match. They keep no list of finished keys, because such a list would be wrong as soon as someone else changed the store
-or the directory.
+With a directory, both commands resume after an interruption by skipping every key whose value, content type and expiry
+time already match. They keep no list of finished keys, because such a list would be wrong as soon as someone else
+changed the store or the directory.
 
 An import reads the stored values of its files in batches, unless the prefix has no keys yet. An export lists every
 value again. Both compare each value byte for byte with its file.
@@ -16,23 +16,25 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
 
 from kvstore.cli.common.connect import create_store
-from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error, exit_code_of
+from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, describe_error, exit_code_of
 from kvstore.cli.common.export_format import StoredValue
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import CONSISTENCY_LEVELS, DURATION, KEY, combine_options, common_options, option
 from kvstore.cli.common.output import escape_unprintable, note, show_fields, wants_json
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
-from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
+from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client.async_client import AsyncClient
     from kvstore.values import Consistency, Entry, Value
+
+Result = TypeVar("Result")
 
 DEFAULT_CONCURRENCY = 16
 """The default number of parallel requests. It keeps three nodes busy, but leaves them capacity for other clients."""
@@ -82,7 +84,7 @@ transfer_options = combine_options(
             "--prefix",
             type=KEY,
             default="",
-            help="Key prefix, such as docs/. A key is this prefix followed directly by the file's path.",
+            help="Key prefix, such as docs/. An import adds it to each key or path, and an export removes it.",
         ),
         option(
             "--consistency",
@@ -110,17 +112,19 @@ transfer_options = combine_options(
 def run_transfer(
     command_name: str,
     options: CliOptions,
-    transfer: Callable[[AsyncClient, str, int, ProgressDisplay], Awaitable[TransferReport]],
+    transfer: Callable[[AsyncClient, str, int, ProgressDisplay], Awaitable[Result]],
     *,
     prefix: str,
     concurrency: int,
     consistency: Consistency,
     give_up_after: float,
     routing: bool,
-) -> TransferReport:
+    describe_state: Callable[[], str] | None = None,
+) -> Result:
     """Run an import or an export with a client and a progress display, and return its report.
 
-    Raises CommandFailed if the user interrupts the transfer or the store stays unavailable.
+    Raises CommandFailed if the user interrupts the transfer or the store stays unavailable. The transfer of a single
+    file does not resume, so it passes `describe_state`, which returns the sentences that say what has been written.
     """
     from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - the client is slow to import
 
@@ -129,7 +133,7 @@ def run_transfer(
     # A put with an unknown outcome may be retried, because the retry writes the same value.
     store = create_store(options, timeout_s=give_up_after, routing=routing, may_repeat=True)
 
-    async def session() -> TransferReport:
+    async def session() -> Result:
         async with AsyncClient(store, consistency=consistency) as client:
             return await transfer(client, prefix, concurrency, progress)
 
@@ -137,10 +141,19 @@ def run_transfer(
         with progress, _showing_client_log(progress.print_line):
             return run(session())
     except KeyboardInterrupt:
+        if describe_state is not None:
+            raise CommandFailed(f"{command_name}: interrupted. {describe_state()}", ExitCode.INTERRUPTED) from None
         position = f"after {progress.done} of {progress.total} files" if progress.total else "before the first file"
         message = f"{command_name}: interrupted {position}; run the same command again to resume"
         raise CommandFailed(message, ExitCode.INTERRUPTED) from None
-    except (NoNodeReachable, Unavailable, OutcomeUnknown, ReadFailed) as error:
+    except KvstoreError as error:
+        if describe_state is not None:
+            # The error's own statement about the data refers only to the last request.
+            cause = describe_error(error).replace(" Nothing was written.", "").rstrip(".")
+            cause = "; ".join(filter(None, (cause, advice_for(error))))
+            raise CommandFailed(f"{command_name} failed: {cause}. {describe_state()}", exit_code_of(error)) from error
+        if not isinstance(error, NoNodeReachable | Unavailable | OutcomeUnknown | ReadFailed):
+            raise
         # Some errors are not retried, and then the message must not mention the retry time.
         after = f" after {give_up_after:g} s" if time.monotonic() - started_s > give_up_after / 4 else ""
         message = f"gave up{after}: {describe_error(error).rstrip('.')}. Run the same command again to resume."

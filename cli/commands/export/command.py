@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -12,11 +13,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.api.platforms import IS_POSIX
+from kvstore.cli.commands.export.json_lines import SUFFIXES, export_json_lines
 from kvstore.cli.commands.export.listed_keys import ListedKeys
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, not_on_windows
 from kvstore.cli.common.export_format import StoredValue
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.output import note
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.transfer import (
     SkippedFile,
@@ -35,23 +38,50 @@ if TYPE_CHECKING:
 BLOCK_KEYS = 32
 """The number of files that a thread writes at a time. Handing over each file separately costs as much as writing it."""
 
+OTHER_FILE_SUFFIXES = (".json", ".csv", ".tsv", ".env", ".txt", ".gz")
+"""The endings of a name that suggest that the user expects a file, although the export creates a directory."""
+
 _Item = tuple[str, StoredValue]
 """A key without the prefix of the export, and its value."""
 
 
 @click.command("export")
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("path", metavar="FILE|DIR", type=click.Path(allow_dash=True))
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(["jsonl", "directory"], case_sensitive=False),
+    help="What to write. [default: jsonl for - and for a name that ends in .jsonl, otherwise directory]",
+)
 @transfer_options
 @click.pass_obj
-def export_command(options: CliOptions, /, *, directory: Path, **settings: Any) -> int:
-    """Write every key as a file under DIR.
+def export_command(options: CliOptions, /, *, path: str, file_format: str | None, **settings: Any) -> int:
+    """Write every key to a JSON Lines FILE, or as a file under DIR.
 
-    Keys that are not valid paths, unusual content types and expiry times are saved in DIR/.kvstore-export, so copy that
-    directory along with the files. Other files in DIR are kept. Files that already have the right contents are not
-    written again, so you can rerun the command to resume after an interruption.
+    FILE is a name that ends in .jsonl or .jsonl.gz, or - for standard output. It gets one line for each key, with the
+    value, the content type and the expiry time. An existing FILE is replaced only when the export is complete.
+
+    Any other name is a DIR. Keys that are not valid paths, unusual content types and expiry times are saved in
+    DIR/.kvstore-export, so copy that directory along with the files. Other files in DIR are kept. Files that already
+    have the right contents are not written again, so you can rerun the command to resume after an interruption.
 
     Exits with code 1 if some keys could not be written.
     """
+    is_directory = path != "-" and (os.path.isdir(path) or path.endswith(("/", os.sep)))
+    if file_format is None and not is_directory and (path == "-" or path.lower().endswith(SUFFIXES)):
+        file_format = "jsonl"
+    if file_format == "jsonl":
+        if is_directory:
+            raise click.UsageError(f"{path!r} is a directory, but --format jsonl writes one file.")
+        return export_json_lines(path, options, settings)
+    if os.path.exists(path) and not os.path.isdir(path):
+        raise click.UsageError(f"Directory {path!r} is a file. To replace it with JSON Lines, pass --format jsonl.")
+    if file_format is None and not is_directory and path.lower().endswith(OTHER_FILE_SUFFIXES):
+        note(f"export: warning: {path!r} will be a directory; for one file, use a name that ends in .jsonl")
+    return _export_directory(Path(path), options, settings)
+
+
+def _export_directory(directory: Path, options: CliOptions, settings: dict[str, Any]) -> int:
     if not IS_POSIX:  # Without openat() and O_NOFOLLOW, a key could lead to a file outside the directory.
         raise not_on_windows("export")
     from kvstore.cli.commands.export.target_directory import TargetDirectory  # noqa: PLC0415 - it cannot be imported on Windows

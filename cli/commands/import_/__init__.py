@@ -1,5 +1,6 @@
-"""The `import` command, which stores the files of a directory as keys. (`import` itself is a Python keyword.)
+"""The `import` command, which stores the records of a file or the files of a directory. (`import` is a Python keyword.)
 
-Start reading at `command.py`. `source_directory.py` finds the files and their keys. The code that `import` shares with
-`export` is in `cli/common/transfer.py` and `cli/common/export_format.py`.
+Start reading at `command.py`. For a file, the package `formats` reads the records and `loader.py` writes them. For a
+directory, `source_directory.py` finds the files and their keys. The code that `import` shares with `export` is in
+`cli/common/transfer.py` and `cli/common/export_format.py`.
 """

@@ -1,8 +1,10 @@
-"""The command line of `kvstore import`, and the loop that stores the files."""
+"""The command line of `kvstore import`, and the loop that stores the files of a directory."""
 
 from __future__ import annotations
 
 import asyncio
+import os
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
@@ -11,11 +13,15 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
-from kvstore.api.limits import TTL_S_MIN
+from kvstore.api import validation
+from kvstore.api.limits import TTL_S_MIN, VALUE_BYTES_MAX
+from kvstore.cli.commands.import_.formats.detection import READERS
+from kvstore.cli.commands.import_.single_file import import_single_file
 from kvstore.cli.commands.import_.source_directory import SourceDirectory, SourceFile, read_source_file
 from kvstore.cli.common.errors import ExitCode, describe_error, exit_code_of
 from kvstore.cli.common.export_format import StoredValue
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.output import escape_unprintable
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.transfer import (
     SkippedFile,
@@ -36,33 +42,114 @@ BLOCK_FILES = 256
 """The number of files that an import handles at a time. It is several times the highest `--concurrency`."""
 
 
+def _check_encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
+    try:
+        "a".encode(name or "utf-8")
+    except (LookupError, UnicodeError):
+        raise click.BadParameter(f"{name!r} is not a known encoding. Examples are utf-8 and windows-1252.") from None
+    return name or None
+
+
 @click.command("import")
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.argument("path", metavar="FILE|DIR", type=click.Path(exists=True, allow_dash=True))
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice([*READERS], case_sensitive=False),
+    help="Format of FILE. [default: detected from its contents and its name]",
+)
+@click.option(
+    "--encoding",
+    metavar="NAME",
+    callback=_check_encoding,
+    help="Encoding of FILE, such as windows-1252. [default: UTF-8 or UTF-16, as detected]",
+)
+@click.option("--dry-run", is_flag=True, help="Check the input without contacting the store.")
+@click.option("--skip-invalid", is_flag=True, help="Report the invalid records of FILE and continue, with exit code 1.")
+@click.option("--allow-empty", is_flag=True, help="Accept an etcd dump in which no key has a value.")
+@click.option(
+    "--exclude",
+    metavar="PATTERN",
+    multiple=True,
+    help="Leave out the files and directories in DIR that match, such as .git or '*.tmp'. Can be repeated.",
+)
 @transfer_options
 @click.pass_obj
-def import_command(options: CliOptions, /, *, directory: Path, **settings: Any) -> int:
-    """Store every file under DIR, with its path as the key.
+def import_command(
+    options: CliOptions, /, *, path: str, dry_run: bool, exclude: tuple[str, ...], **settings: Any
+) -> int:
+    """Store the keys and values in FILE, or every file under DIR.
 
-    Files that `kvstore export` wrote get their original keys, content types and expiry times back, and are not stored
-    if they have expired. For other files, the extension determines the content type. Keys that already have the right
-    value are not written again, so you can rerun the command to resume after an interruption.
+    FILE is JSON Lines, CSV, a .env file, or the output of `etcdctl get -w json`, `consul kv export` or `kvstore list
+    --values`. Use - for standard input. Existing keys are overwritten, and the last record of a repeated key wins. An
+    invalid record stops the import with exit code 2, after the records before it have been written.
 
-    Symbolic links, special files, files whose names are not UTF-8 and files that are too large are skipped. The exit
-    code is then 1.
+    In DIR, each file's path is its key. Files that `kvstore export` wrote get their original keys, content types and
+    expiry times back, and are not stored if they have expired. For other files, the extension determines the content
+    type. Keys that already have the right value are not written again, so you can rerun the command to resume after an
+    interruption. Symbolic links, special files, files whose names are not UTF-8 and files that are too large are
+    skipped. The exit code is then 1.
     """
-    report = run_transfer("import", options, partial(import_files, directory), **settings)
+    file_settings = {name: settings.pop(name) for name in ("file_format", "encoding", "skip_invalid", "allow_empty")}
+    if path == "-" or not os.path.isdir(path):
+        if exclude:
+            raise click.UsageError("--exclude applies only to a directory. Nothing was written.")
+        return import_single_file(path, options, settings, dry_run=dry_run, **file_settings)
+    if any(file_settings.values()):
+        raise click.UsageError(
+            f"{path!r} is a directory, but --format, --encoding, --skip-invalid and --allow-empty apply only to a "
+            "file. Nothing was written."
+        )
+    if dry_run:
+        report = _check_files(Path(path), settings["prefix"], exclude)
+    else:
+        report = run_transfer("import", options, partial(import_files, Path(path), exclude=exclude), **settings)
     return show_transfer_report("import", report, options)
 
 
+def _check_files(directory: Path, prefix: str, exclude: Sequence[str]) -> TransferReport:
+    """Read every file under a directory, and report those that a store with the default limits would reject."""
+    source = SourceDirectory(directory, prefix, exclude)
+    report = TransferReport({"valid": 0}, "expired")
+    _warn_of_git_directory(source, ProgressDisplay())
+    for file in source.files():
+        if isinstance(file, SkippedFile):
+            report.failed.append(file)
+        elif isinstance(contents := read_source_file(directory, file), SkippedFile):
+            report.failed.append(contents)
+        elif file.expires_at is not None and file.expires_at <= datetime.now(UTC):
+            report.warning_keys.append(file.key)
+        else:
+            try:
+                validation.key(file.key.encode())
+                validation.value_size(len(contents.value), VALUE_BYTES_MAX)
+                report.counts["valid"] += 1
+            except BadRequest as error:
+                report.failed.append(SkippedFile(file.path, error.detail))
+    return report
+
+
+def _warn_of_git_directory(source: SourceDirectory, progress: ProgressDisplay) -> None:
+    if source.git_directory is not None:
+        path = escape_unprintable(source.git_directory)
+        progress.print_line(f"import: warning: the Git repository {path} is included; to omit it, pass --exclude .git")
+
+
 async def import_files(
-    directory: Path, client: AsyncClient, prefix: str, concurrency: int, progress: ProgressDisplay
+    directory: Path,
+    client: AsyncClient,
+    prefix: str,
+    concurrency: int,
+    progress: ProgressDisplay,
+    exclude: Sequence[str] = (),
 ) -> TransferReport:
     """Store every file under a directory, and return the report.
 
     A problem with a single file goes into the report. A problem that affects all files raises KvstoreError or
     CommandFailed.
     """
-    source = await asyncio.to_thread(SourceDirectory, directory, prefix)
+    source = await asyncio.to_thread(SourceDirectory, directory, prefix, exclude)
+    _warn_of_git_directory(source, progress)
     report = TransferReport({"stored": 0, "unchanged": 0}, "expired")
     has_keys = await _has_readable_keys(client, prefix)
 

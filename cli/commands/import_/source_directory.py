@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import msgspec
@@ -23,6 +24,7 @@ from kvstore.cli.common.export_format import (
     MANIFEST_PATH,
     METADATA_DIRECTORY,
     TEMPORARY_PREFIX,
+    DirectoryEntry,
     ManifestRecord,
     StoredValue,
     content_type_for_path,
@@ -47,12 +49,17 @@ class SourceFile:
 class SourceDirectory:
     """The directory that an import reads. Each pass walks it again, so no list of all its files is kept."""
 
-    def __init__(self, path: Path, prefix: str) -> None:
+    def __init__(self, path: Path, prefix: str, exclude: Sequence[str] = ()) -> None:
         """Read the export manifests and count the files. Raises CommandFailed if a manifest is unusable."""
         self._path = path
         self._prefix = prefix
+        self._exclude = exclude
         self._records = _records_from_enclosing_export(path)
-        for entry in walk_directory(path):
+        self.git_directory: str | None = None
+        """The path of the first `.git` directory that the import includes, if there is one."""
+        for entry in walk_directory(path, self._is_excluded):
+            if self.git_directory is None and entry.is_directory and entry.path.rpartition("/")[2] == ".git":
+                self.git_directory = _printable_path(entry.path)
             if entry.path.endswith(MANIFEST_PATH) and _is_bookkeeping_file(entry.path):
                 export_root = entry.path.removesuffix(MANIFEST_PATH)
                 self._records |= _prefix_records(export_root, (read_manifest(path / export_root) or {}).values())
@@ -64,12 +71,32 @@ class SourceDirectory:
 
     def files(self) -> Iterator[SourceFile | SkippedFile]:
         """Yield a SourceFile for each file, and a SkippedFile for each entry that cannot be imported."""
-        for entry in walk_directory(self._path):
+        for entry in walk_directory(self._path, self._is_excluded):
             if entry.skip_reason is not None:
                 yield SkippedFile(_printable_path(entry.path), entry.skip_reason)
             elif not entry.is_directory and not _is_bookkeeping_file(entry.path):
                 record = self._records.get(entry.path, ManifestRecord(entry.path))
                 yield _assign_key(entry.path, self._prefix, record, self._fallback_paths)
+
+    def _is_excluded(self, entry: DirectoryEntry) -> bool:
+        """Return whether an entry matches a pattern. An export's manifest is always read, so that no TTL is lost."""
+        if entry.path.rpartition("/")[2] == METADATA_DIRECTORY or _is_bookkeeping_file(entry.path):
+            return False
+        return any(_matches(pattern, entry) for pattern in self._exclude)
+
+
+def _matches(pattern: str, entry: DirectoryEntry) -> bool:
+    """Match a pattern with a slash against an entry's path, and any other pattern against its name.
+
+    A pattern that ends in a slash matches only directories.
+    """
+    if pattern.endswith("/") and not entry.is_directory:
+        return False
+    pattern = pattern.rstrip("/")
+    if "/" not in pattern:
+        return fnmatchcase(entry.path.rpartition("/")[2], pattern)
+    pattern = pattern.removeprefix("./").lstrip("/")
+    return fnmatchcase(entry.path, pattern) or fnmatchcase(entry.path, pattern.removeprefix("**/"))
 
 
 def read_source_file(directory: Path, file: SourceFile) -> StoredValue | SkippedFile:

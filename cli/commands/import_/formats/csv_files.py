@@ -1,0 +1,126 @@
+"""Reads CSV files as spreadsheets and databases save them. The header row determines the delimiter and the columns."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import islice
+
+from kvstore.api.limits import VALUE_BYTES_CEILING
+from kvstore.api.text_values import BYTE_ORDER_MARK
+from kvstore.cli.commands.import_.formats.records import (
+    KNOWN_FIELDS,
+    VALUE_FIELDS,
+    InvalidInput,
+    Position,
+    Record,
+    Records,
+    Warnings,
+    field_name,
+    record_from_fields,
+)
+from kvstore.cli.commands.import_.formats.text_source import CHUNK_BYTES, TextSource
+
+DELIMITERS = ",;\t|"
+HEADER_LINE_MAX = 50
+"""The last line that can be the header. A title is shorter, and a later match is more likely to be data."""
+CELL_CHARACTERS_MAX = 2 * VALUE_BYTES_CEILING
+"""The longest cell, which has room for the largest value in base64. It limits the memory for an unclosed quote."""
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """The header row of a CSV file."""
+
+    line: int
+    delimiter: str
+    names: list[str]
+    is_padded: bool
+    """Whether the names have spaces around them. The spaces around the other cells are then taken as padding too."""
+    has_title: bool
+
+
+def find_header(lines: Iterable[str]) -> Header | None:
+    """Consume lines up to the first that names a key column and a value column. Return None if there is none."""
+    has_title = False
+    for number, line in enumerate(islice(lines, HEADER_LINE_MAX), 1):
+        for delimiter in DELIMITERS:
+            cells = next(csv.reader([line[:CHUNK_BYTES]], delimiter=delimiter), [])
+            names = [_column_name(cell) for cell in cells]
+            if "key" in names and any(name in names for name in VALUE_FIELDS):
+                return Header(number, delimiter, names, any(cell != cell.strip() for cell in cells), has_title)
+        has_title = has_title or (bool(line.strip(DELIMITERS + ' "\r\n')) and not line.lower().startswith("sep="))
+    return None
+
+
+def read_csv(source: TextSource) -> Records:
+    """Read a table with the columns `key` and `value`, and optionally the other fields of a JSON Lines record."""
+    if not source.head.strip():
+        return
+    lines = source.lines()
+    header = _read_header(lines, source.warnings)
+    csv.field_size_limit(CELL_CHARACTERS_MAX)
+    rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.is_padded, strict=True)
+    while True:
+        position = Position(header.line + rows.line_num + 1)
+        try:
+            row = next(rows, None)
+        except csv.Error as error:
+            raise InvalidInput(
+                position,
+                f"a cell is too large or its quotes do not match ({error}); end a quoted cell with a quote, and write "
+                'each quote inside it as ""',
+            ) from None
+        if row is None:
+            return
+        if any(cell.strip() for cell in row):
+            try:
+                yield _record_of(row, header, position, source.warnings)
+            except ValueError as error:
+                yield InvalidInput(position, error)
+
+
+def _read_header(lines: Iterable[str], warnings: Warnings) -> Header:
+    header = find_header(lines)
+    if header is None:
+        raise InvalidInput(
+            Position(1), 'the header row is missing; add a first row that names the columns "key" and "value"'
+        )
+    position = Position(header.line)
+    if header.has_title:
+        warnings.add(position, "this line is the header, and the text above it is ignored")
+    for name in header.names:
+        if name in KNOWN_FIELDS and header.names.count(name) > 1:
+            raise InvalidInput(position, f'the column "{name}" appears twice')
+        if name and name not in KNOWN_FIELDS:
+            warnings.add(position, f"the column {name!r:.40} is ignored")
+    if header.is_padded:
+        warnings.add(position, "the header has spaces around its names, so spaces before all cells are ignored")
+    return header
+
+
+def _record_of(row: list[str], header: Header, position: Position, warnings: Warnings) -> Record:
+    if any(cell.strip() for cell in row[len(header.names) :]):
+        raise ValueError(
+            f"the row has {len(row)} cells, but the header has {len(header.names)}; put double quotes around a cell "
+            f"that contains {header.delimiter!r}"
+        )
+    fields = dict(zip(header.names, row, strict=False))
+    if "key" not in fields or fields.keys().isdisjoint(VALUE_FIELDS):
+        raise ValueError(
+            f"the row has only {len(row)} of the header's {len(header.names)} cells; separate the key and the value "
+            f"with {header.delimiter!r}"
+        )
+    if "" in fields and any(cell.strip() for name, cell in zip(header.names, row, strict=False) if not name):
+        warnings.add(position, "a cell in a column without a name is ignored")
+    key = fields["key"]
+    if _column_name(key[-8:]) == "key" and [_column_name(cell) for cell in row] == header.names:
+        raise ValueError("the row repeats the header; remove it, or use JSON Lines if it really is a key and a value")
+    if key != key.strip():
+        warnings.add(position, "the key starts or ends with a space, which is kept")
+    return record_from_fields(position, fields)
+
+
+def _column_name(cell: str) -> str:
+    return field_name(cell.strip(BYTE_ORDER_MARK + " \t\"'"))

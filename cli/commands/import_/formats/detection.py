@@ -1,0 +1,94 @@
+"""Determines the format of a file from its first characters and its name, and starts the reader for that format."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Callable
+from contextlib import suppress
+
+from kvstore.cli.commands.import_.formats.csv_files import find_header, read_csv
+from kvstore.cli.commands.import_.formats.env_files import ASSIGNMENT, read_env
+from kvstore.cli.commands.import_.formats.json_files import (
+    is_base64,
+    read_consul,
+    read_etcd,
+    read_json_lines,
+    read_listing,
+)
+from kvstore.cli.commands.import_.formats.json_scanner import JsonScanner
+from kvstore.cli.commands.import_.formats.records import InvalidInput, Position, Records
+from kvstore.cli.commands.import_.formats.text_source import TextSource
+
+READERS: dict[str, Callable[[TextSource], Records]] = {
+    "jsonl": read_json_lines,
+    "csv": read_csv,
+    "env": read_env,
+    "etcd": read_etcd,
+    "consul": read_consul,
+    "list": read_listing,
+}
+"""The reader for each value of `--format`."""
+
+_FORMAT_BY_NAME = {"csv": r"\.(csv|tsv)$", "jsonl": r"\.(json|jsonl|ndjson)$", "env": r"\.env$|^\.env[.-]"}
+_FORMAT_BY_FIELD = {"kvs": "etcd", "header": "etcd", "keys": "list"}
+_JSON_START = re.compile(r'\s*(\{\s*["}]|\[\s*[{\]])')
+
+
+def read_records(source: TextSource, file_format: str, *, allow_empty: bool) -> Records:
+    """Return the records of a file. `allow_empty` accepts an etcd dump in which no key has a value."""
+    return read_etcd(source, allow_empty=allow_empty) if file_format == "etcd" else READERS[file_format](source)
+
+
+def detect_format(source: TextSource, name: str) -> str:
+    """Return the name of a file's format. Raise InvalidInput if it is unknown or ambiguous."""
+    if _JSON_START.match(source.head):
+        return _json_format(source)
+    if source.head.startswith(("PK\x03\x04", "SQLite format")) or "\0" in source.head[:16]:
+        raise InvalidInput(
+            Position(1),
+            "this is not a text file; save a spreadsheet as CSV, use `kvstore restore` for a backup, and use "
+            "`kvstore copy` for an embedded store",
+        )
+    for file_format, pattern in _FORMAT_BY_NAME.items():
+        if re.search(pattern, name.lower().removesuffix(".gz")):
+            return file_format
+    lines = io.StringIO(source.head, newline="").readlines()
+    number, first = next(((n, line) for n, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#")), (1, ""))
+    if not first or (ASSIGNMENT.match(first) and not re.fullmatch(r"(?i)sep=.\s*", first)):
+        return "env"
+    if find_header(lines) is not None:
+        return "csv"
+    source.check_decoded(Position(number), first)
+    raise InvalidInput(
+        Position(number),
+        'the format is unknown, because the file does not start with JSON, a CSV header with the columns "key" and '
+        '"value", or NAME=value; name the format with --format, or use `kvstore put KEY --file FILE` for one value',
+    )
+
+
+def _json_format(source: TextSource) -> str:
+    """Tell the JSON formats apart by the fields of the first object, which may end after the first chunk."""
+    scanner = JsonScanner(source, iter([source.head]))
+    is_array = scanner.peek() == "["
+    fields: dict[str, object] = {}
+    with suppress(InvalidInput):  # The reader reports a syntax error with its position.
+        if is_array and next(scanner.elements(), None) is None:
+            return "jsonl"
+        for name in scanner.members():
+            fields[name] = ""  # This stands for a value that is cut off, and counts as possible base64.
+            if not is_array and name in ("kvs", "keys") and "key" not in fields:
+                break
+            fields[name] = scanner.value()[0]
+    if not is_array and "key" not in fields:
+        return next((_FORMAT_BY_FIELD[name] for name in fields if name in _FORMAT_BY_FIELD), "jsonl")
+    if is_array and "flags" in fields:
+        return "consul"
+    may_be_foreign = {"flags", "mod_revision"} & fields.keys() or (is_array and fields.keys() <= {"key", "value"})
+    if may_be_foreign and is_base64(fields.get("value")):
+        raise InvalidInput(
+            scanner.position,
+            "the values may be text or base64; pass --format jsonl if they are text, pass --format consul if they are "
+            "base64, or import the unchanged output of etcdctl",
+        )
+    return "jsonl"

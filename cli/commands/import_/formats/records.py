@@ -1,0 +1,165 @@
+"""The records that the readers of all formats produce, and the named fields that JSON and CSV records share."""
+
+from __future__ import annotations
+
+import binascii
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+import msgspec
+
+from kvstore.api import text_values
+from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
+
+VALUE_FIELDS = ("value", "value_base64")
+"""The fields that can hold a record's value."""
+EXPIRY_FIELDS = ("expires_at", "expires_in", "ttl")
+"""The fields that can say when a record expires."""
+KNOWN_FIELDS = frozenset(("key", "content_type", *VALUE_FIELDS, *EXPIRY_FIELDS, "version", "size", "last_modified"))
+"""The fields that cause no warning. The last three are in the output of `list` and `get`, and the store sets them."""
+WARNINGS_MAX = 20
+"""The most different warnings for one file. Without a limit, a file with ever new field names would fill the memory."""
+
+_parse_ttl = text_values.seconds(TTL_S_MIN, TTL_S_MAX)
+_parse_remaining_time = text_values.seconds(0, TTL_S_MAX)
+
+
+class Position(NamedTuple):
+    """The place in a file where a record starts."""
+
+    line: int
+    entry: int | None = None
+    """The record's number within a JSON array, counted from 1. A whole array is often on one line."""
+
+    def __str__(self) -> str:
+        return f"line {self.line}" if self.entry is None else f"line {self.line}, entry {self.entry}"
+
+
+class Record(msgspec.Struct, gc=False):
+    """One key of a file, with its value."""
+
+    position: Position
+    key: str
+    value: bytes
+    content_type: str | None = None
+    expiry: datetime | float | None = None
+    """The time at which the value expires, or its TTL in seconds, or None if it never expires."""
+
+    def ttl_s(self) -> float | None:
+        """Return the TTL for a write that is sent now. It is negative if the value has expired."""
+        if isinstance(self.expiry, datetime):
+            return (self.expiry - datetime.now(UTC)).total_seconds()
+        return self.expiry
+
+
+class InvalidInput(Exception):
+    """A problem at one place of a file. The message is a clause that gives the cause and, if possible, the fix."""
+
+    def __init__(self, position: Position, cause: object) -> None:
+        super().__init__(str(cause))
+        self.position = position
+
+
+Records = Iterator[Record | InvalidInput]
+"""What a reader yields."""
+
+
+@dataclass
+class Warnings:
+    """Counts the places where a file says something that the import does not preserve, or that has two readings."""
+
+    _found: dict[str, tuple[Position, int]] = field(default_factory=dict)
+
+    def add(self, position: Position, text: str) -> None:
+        """Count one occurrence of a warning."""
+        if text in self._found or len(self._found) < WARNINGS_MAX:
+            first, count = self._found.get(text, (position, 0))
+            self._found[text] = first, count + 1
+
+    def messages(self) -> list[str]:
+        """Return each warning once, with its first position and the number of further occurrences."""
+        return [
+            f"{first}{f' and {count - 1:,} more' if count > 1 else ''}: {text}"
+            for text, (first, count) in [*self._found.items()]
+        ]
+
+
+def field_name(text: str) -> str:
+    """Return the standard spelling of a field or column name, such as `content_type` for `Content-Type`."""
+    if text in KNOWN_FIELDS:
+        return text
+    name = re.sub(r"[\s_-]+", "", text).lower()
+    return next((known for known in KNOWN_FIELDS if known.replace("_", "") == name), text.strip().lower())
+
+
+def record_from_fields(position: Position, fields: Mapping[str, Any]) -> Record:
+    """Convert the named fields of a JSON object or a CSV row to a record. Raise ValueError if they are invalid."""
+    key = fields.get("key")
+    if type(key) not in (str, int):
+        raise ValueError('the field "key" must be a string' if "key" in fields else 'the field "key" is missing')
+    content_type = fields.get("content_type")
+    if not isinstance(content_type, str | None):
+        raise ValueError('the field "content_type" must be a string')
+    return Record(position, str(key), _value(fields), content_type or None, _expiry(fields))
+
+
+def decode_base64(name: str, text: object) -> bytes:
+    """Decode the base64 text of the field `name`. Raise ValueError if it is not valid."""
+    try:
+        if isinstance(text, str):
+            return binascii.a2b_base64("".join(text.split()), strict_mode=True)
+    except ValueError:
+        pass
+    raise ValueError(f'the field "{name}" is not valid base64')
+
+
+def _value(fields: Mapping[str, Any]) -> bytes:
+    text, encoded = fields.get("value"), fields.get("value_base64")
+    if encoded is not None:
+        if text and encoded:
+            raise ValueError('the record has both "value" and "value_base64"; remove one of them')
+        if not text:
+            return decode_base64("value_base64", encoded)
+    if text is None:
+        if "value" in fields:
+            raise ValueError('the value is null, which is ambiguous; write "" for an empty value, or "null" for text')
+        if "size" in fields or fields.get("is_prefix"):
+            raise ValueError("the listing has no value for this key; run `kvstore list --values` without --delimiter")
+        raise ValueError('the field "value" is missing')
+    try:
+        return str(text).encode()
+    except UnicodeEncodeError:
+        raise ValueError('the value has a lone surrogate, which is not valid text; use "value_base64"') from None
+
+
+def _expiry(fields: Mapping[str, Any]) -> datetime | float | None:
+    names = [name for name in EXPIRY_FIELDS if fields.get(name) not in (None, "")]
+    if not names:
+        return None
+    if len(names) > 1:
+        raise ValueError(f'the record has both "{names[0]}" and "{names[1]}"; remove one of them')
+    name, text = names[0], str(fields[names[0]]).strip()
+    if name == "expires_at":
+        return _parse_time(text)
+    try:
+        return _parse_ttl(text) if name == "ttl" else _parse_remaining_time(text)
+    except ValueError:
+        raise ValueError(
+            f'"{name}" is {text!r:.40}, but it must be a time from 0.1 seconds to ten years, such as 30, 2.5 or 5m; '
+            "leave it out for a key that never expires"
+        ) from None
+
+
+def _parse_time(text: str) -> datetime:
+    try:
+        time = datetime.fromisoformat(text.upper())
+        if time.tzinfo is not None:
+            return time
+    except ValueError:
+        pass
+    raise ValueError(
+        f'"expires_at" is {text!r:.40}, but it must be an ISO 8601 time with a time zone, such as 2030-01-31T12:00:00Z'
+    )
