@@ -50,7 +50,7 @@ def test_python_examples_in_the_guides_run(tmp_path: Path, monkeypatch: pytest.M
         for path in PAGES:
             for _, line, code in python_blocks(path):
                 local_code = re.sub(r"http://127\.0\.0\.1:(\d+)", lambda address: urls[address[1]], code)
-                exec(compile("\n" * line + local_code, str(path), "exec"), namespace)
+                exec(compile("\n" * line + local_code, str(path), "exec", dont_inherit=True), namespace)
             namespace["client"].close()
 
 

@@ -64,8 +64,8 @@ WRONG_TYPES: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "limit": ("limit: it must be a whole number", lambda db: list(db.list(limit="5"))),
     "ttl is bytes": ("ttl: it must be a number of seconds", lambda db: db.put("k", "v", ttl=b"5")),
     "ttl is a bool": ("ttl: it must be a number of seconds", lambda db: db.put("k", "v", ttl=True)),
-    "ttl is a timedelta": ("ttl: it must be a number", lambda db: db.put("k", "v", ttl=datetime.timedelta(seconds=5))),
-    "ttl in a batch": ("ttl: it must be a number", lambda db: db.batch([Put("k", "v", ttl="5s")])),
+    "ttl is a date": ("ttl: it must be a number", lambda db: db.put("k", "v", ttl=datetime.date(2030, 1, 1))),
+    "ttl in a batch": ("ttl: it must be a number", lambda db: db.batch([Put("k", "v", ttl=[5])])),
     "timeout": ("timeout: it must be a number of seconds", lambda db: db.get("k", timeout=[1])),
     "content type": ("Invalid content_type: it must be a str", lambda db: db.put("k", "v", content_type=5)),
     "consistency": ("Invalid consistency: it must be a str", lambda db: db.put("k", "v", consistency=1)),
@@ -80,14 +80,14 @@ WRONG_TYPES: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "lock's name": ("Invalid lock's name: it must be a str", lambda db: db.lock(5)),
     "lock's owner": ("Invalid owner: it must be a str", lambda db: db.lock("l", owner=5)),
     "lock's ttl": ("ttl: it must be a number", lambda db: db.lock("l", ttl=None)),
-    "lock's wait": ("wait: it must be a number", lambda db: db.lock("l", wait="1m")),
+    "lock's wait": ("wait: it must be a number", lambda db: db.lock("l", wait=b"1m")),
     "lock's permits": ("permits: it must be a whole number", lambda db: db.lock("l", permits=1.5)),
     "locks": ("Invalid prefix: it must be a str", lambda db: db.locks([5])),
     "lock_info": ("Invalid lock's name: it must be a str", lambda db: db.lock_info(None)),
     "candidate": ("Invalid candidate: it must be a str", lambda db: db.vote("v", 5)),
     "vote value is not JSON": ("serializable as JSON", lambda db: db.vote("v", "me", {"a": object()})),
     "vote's name": ("Invalid vote's name: it must be a str", lambda db: db.vote_result(5)),
-    "timeout of a client": ("timeout: it must be a number", lambda _: kvstore.connect("h:1", timeout="5")),  # type: ignore[arg-type]
+    "timeout of a client": ("timeout: it must be a number", lambda _: kvstore.connect("h:1", timeout=b"5")),  # type: ignore[arg-type]
     "timeout of a file": ("timeout: it must be a number", lambda _: kvstore.open("app.db", timeout=None)),  # type: ignore[arg-type]
     "consistency of a client": (
         "Invalid consistency: it must be a str",
