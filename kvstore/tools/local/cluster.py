@@ -133,12 +133,14 @@ def is_free(host: str, port: int) -> bool:
     return True
 
 
-def free_layout(nodes: int = 3) -> tuple[Layout, socket.socket]:
+def free_layout(nodes: int = 3, offsets: Sequence[int] = (0,)) -> tuple[Layout, socket.socket]:
     """Return a layout with free ports, and a socket that reserves those ports until it is closed.
 
+    The base port is one of BASE_PORTS plus one of `offsets`. More offsets leave room for more small clusters at once.
     Raises ClusterFailed if no range of ports is free.
     """
-    for base in random.SystemRandom().sample(BASE_PORTS, len(BASE_PORTS)):
+    candidates = [base + offset for base in BASE_PORTS for offset in offsets]
+    for base in random.SystemRandom().sample(candidates, len(candidates)):
         layout = Layout(nodes, base)
         try:
             claim = socket.create_server((HOST, base + CLAIM_PORT_OFFSET))
@@ -185,8 +187,10 @@ class LocalCluster:
                 except OSError as error:
                     raise ClusterFailed(f"Cannot start node {name}: {error}") from error
 
-    async def wait_ready(self, names: Sequence[str] = (), within_s: float = READY_WITHIN_S) -> None:
-        """Wait until the named nodes, or all nodes, are ready.
+    async def wait_ready(
+        self, names: Sequence[str] = (), within_s: float = READY_WITHIN_S, *, only_live: bool = False
+    ) -> None:
+        """Wait until the named nodes, or all nodes, are ready. With `only_live`, they only have to respond.
 
         Raises:
             NodeExited: A node exited before it became ready.
@@ -202,7 +206,7 @@ class LocalCluster:
                     raise NodeExited(f"{node.plan.name} exited before it was ready: {details}")
             name = waiting[0]
             now_s = time.monotonic()
-            if (reason := await self.processes[name].unready_reason()) is None:
+            if (reason := await self.processes[name].unready_reason(only_live=only_live)) is None:
                 waiting.remove(name)
                 continue
             if now_s > end_s:
@@ -219,9 +223,12 @@ class LocalCluster:
             node.send_signal(signal.SIGKILL)
             await node.wait_for_exit()
 
-    async def stop(self) -> None:
-        """Send SIGTERM to all nodes, and SIGKILL after GRACE_S seconds. Cancelling the call kills them immediately."""
-        running = [node for node in self.processes.values() if node.pid is not None]
+    async def stop(self, *names: str) -> None:
+        """Send SIGTERM to the named nodes, or to all nodes, and SIGKILL after GRACE_S seconds.
+
+        Cancelling the call kills the nodes immediately.
+        """
+        running = [node for name in names or self.names if (node := self.processes[name]).pid is not None]
         for node in running:
             node.send_signal(signal.SIGTERM)
         try:

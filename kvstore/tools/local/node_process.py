@@ -2,6 +2,9 @@
 
 On Linux, the kernel kills the node when its parent dies. Each node has its own process group, so Ctrl-C at the terminal
 reaches only the parent, which then stops the nodes gracefully.
+
+The module does not use asyncio's subprocesses. They depend on the global event loop policy, and fail in the tests of an
+application that installs uvloop.
 """
 
 from __future__ import annotations
@@ -11,7 +14,9 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -46,7 +51,8 @@ class NodeProcess:
         self.url = f"{'https' if self.access.setting('tls_cert') else 'http'}://{plan.http_host}:{plan.http_port}"
         self._log = plan.directory / "node.log"
         self._log_begins_at = 0
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: subprocess.Popen[bytes] | None = None
+        self._exited = Future[int]()
 
     @property
     def pid(self) -> int | None:
@@ -60,15 +66,16 @@ class NodeProcess:
             self._log.replace(self._log.with_name("node.log.1"))
         with self._log.open("ab") as log:
             self._log_begins_at = log.tell()
-            self._process = await asyncio.create_subprocess_exec(
-                *self.plan.command,
+            self._process = subprocess.Popen(  # noqa: ASYNC220 - asyncio makes the same call on the event loop
+                self.plan.command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 env=self.plan.environment,
                 process_group=0,
-                preexec_fn=die_with_parent_hook(os.getpid()),
+                preexec_fn=die_with_parent_hook(os.getpid()),  # noqa: PLW1509 - the hook takes no lock
             )
+        self._exited = _wait_in_thread(self._process)
 
     @property
     def exit_code(self) -> int | None:
@@ -78,7 +85,7 @@ class NodeProcess:
     async def wait_for_exit(self) -> str:
         """Wait until the process exits, and return a description such as "exit code 1" or "killed by SIGKILL"."""
         assert self._process is not None, "start() must be called first"
-        code = await self._process.wait()
+        code = await asyncio.wrap_future(self._exited)
         return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 
     def send_signal(self, number: signal.Signals) -> None:
@@ -97,9 +104,9 @@ class NodeProcess:
             return ""
         return "".join(f"\n    {line}" for line in lines)
 
-    async def unready_reason(self) -> str | None:
-        """Return the reason why the node is not ready, or None if it is ready."""
-        return parse_readiness(*await self.http_get("/readyz"))
+    async def unready_reason(self, *, only_live: bool = False) -> str | None:
+        """Return the reason why the node is not ready, or None if it is. With `only_live`, it only has to respond."""
+        return parse_readiness(*await self.http_get("/livez" if only_live else "/readyz"))
 
     async def http_get(self, path: str) -> tuple[int, bytes]:
         """Send a GET request to the node. Return the status and body, or 0 and the reason if no response arrives."""
@@ -111,6 +118,14 @@ class NodeProcess:
         host = self.plan.http_host
         port = self.plan.http_port
         return await asyncio.to_thread(http_get, host, port, path, PROBE_TIMEOUT_S, tls, headers)
+
+
+def _wait_in_thread(process: subprocess.Popen[bytes]) -> Future[int]:
+    """Return a future for the exit code of a process."""
+    exited = Future[int]()
+    exited.set_running_or_notify_cancel()  # A waiter that is cancelled can then no longer cancel the future.
+    threading.Thread(target=lambda: exited.set_result(process.wait()), name="kvstore node exit", daemon=True).start()
+    return exited
 
 
 def die_with_parent_hook(parent: int) -> Callable[[], None] | None:
