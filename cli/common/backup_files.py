@@ -60,4 +60,5 @@ def summarize_backup(backup: Backup) -> dict[str, object]:
         **incremental,
         "bytes": backup.size,
         **omitted,
+        **({"encrypted": True} if backup.is_encrypted else {}),
     }

@@ -12,6 +12,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import LENGTH_MAX, chain_blocks, differences
+from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupWriter, entries_under, omitted_by_prefix
 from kvstore.tools.backup.snapshot_client import SnapshotDownload
 
@@ -30,7 +31,12 @@ class BaseFromOtherCluster(CommandFailed):
 
 
 async def save_snapshot(
-    nodes: Nodes, path_for_time: PathForTime, base_chain: Sequence[Backup], progress: ProgressDisplay, prefix: str = ""
+    nodes: Nodes,
+    path_for_time: PathForTime,
+    base_chain: Sequence[Backup],
+    progress: ProgressDisplay,
+    prefix: str = "",
+    key: EncryptionKey | None = None,
 ) -> Backup:
     """Write a snapshot of the cluster to a backup file, and start over if the snapshot becomes invalid.
 
@@ -40,6 +46,7 @@ async def save_snapshot(
         base_chain: For an incremental backup, the backups that it builds on, oldest first. Empty for a full backup.
         progress: The display for progress and notices.
         prefix: Save only the keys that start with this prefix.
+        key: The key with which to encrypt the file, or None for an unencrypted file.
 
     Raises:
         KvstoreError: A request to the cluster failed.
@@ -49,16 +56,21 @@ async def save_snapshot(
     """
     for _ in range(SNAPSHOT_ATTEMPTS - 1):
         try:
-            return await _write_snapshot(nodes, path_for_time, base_chain, progress, prefix)
+            return await _write_snapshot(nodes, path_for_time, base_chain, progress, prefix, key)
         except KvstoreError as error:
             if error.code != "snapshot-gone":
                 raise
             progress.print_line("a node restarted or the membership changed; restarting the backup with a new snapshot")
-    return await _write_snapshot(nodes, path_for_time, base_chain, progress, prefix)
+    return await _write_snapshot(nodes, path_for_time, base_chain, progress, prefix, key)
 
 
 async def _write_snapshot(
-    nodes: Nodes, path_for_time: PathForTime, base_chain: Sequence[Backup], progress: ProgressDisplay, prefix: str
+    nodes: Nodes,
+    path_for_time: PathForTime,
+    base_chain: Sequence[Backup],
+    progress: ProgressDisplay,
+    prefix: str,
+    key: EncryptionKey | None,
 ) -> Backup:
     def show_progress(fraction: float) -> None:
         progress.show(f"backup: {fraction:.0%}, {writer.trailer.keys:,} keys", fraction, 1)
@@ -67,7 +79,8 @@ async def _write_snapshot(
         snapshot = download.snapshot
         path = path_for_time(download.snapshot.moment_ms)
         base = _base_reference(base_chain, path, snapshot.cluster_id)
-        with BackupWriter(path, BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)) as writer:
+        header = BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)
+        with BackupWriter(path, header, key) as writer:
             async for block in differences(chain_blocks(base_chain), download.blocks(show_progress)):
                 writer.add_block(entries_under(prefix, block))
             writer.trailer.omitted = (*sorted(download.omitted), *omitted_by_prefix(prefix))

@@ -8,19 +8,20 @@ from kvstore.cli.common.backup_files import backup_errors_as_failures, check_pro
 from kvstore.cli.common.output import show_fields
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.tools.backup.chain import load_chain
+from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import Backup, BackupError
 
 
-def check_backup(path: Path, output: str | None) -> None:
+def check_backup(path: Path, key: EncryptionKey | None, output: str | None) -> None:
     """Verify a backup and the backups that it builds on, and print a summary. Raises CommandFailed if one is corrupt.
 
     A missing base backup is not an error. The summary then reports that the backup is not restorable.
     """
     with backup_errors_as_failures(), ProgressDisplay() as progress:
-        backup = load_chain([path])[-1] if path.is_dir() else Backup(path)
+        backup = load_chain([path], key)[-1] if path.is_dir() else Backup(path, key)
         backup.check(check_progress(progress, backup.path))
         try:
-            bases = load_chain([backup.path])[:-1]
+            bases = load_chain([backup.path], key)[:-1]
         except BackupError as missing:
             bases = []
             progress.print_line(f"kvstore: this incremental backup cannot be restored by itself: {missing}")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from kvstore.cli.common.backup_keys import encryption_key_option, load_encryption_key
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, NewPath, common_options, option
 
@@ -16,7 +17,7 @@ _EXISTING_PATH = click.Path(exists=True, path_type=Path)
 
 
 @click.command("backup")
-@click.argument("words", nargs=-1, metavar="[FILE | check FILE]")
+@click.argument("words", nargs=-1, metavar="[FILE | check FILE | create-key FILE]")
 @option(
     "--since",
     type=NewPath(path_type=Path),
@@ -31,6 +32,7 @@ _EXISTING_PATH = click.Path(exists=True, path_type=Path)
 )
 @option("--keep", type=click.IntRange(1), help=f"Number of backups to keep with --to. [default: {DEFAULT_KEEP}]")
 @option("--every", type=DURATION, help="With --to, keep running and take a backup at this interval, such as 6h or 1d.")
+@encryption_key_option
 @common_options
 @click.pass_obj
 def backup_command(
@@ -40,6 +42,7 @@ def backup_command(
     to: Path | None,
     keep: int | None,
     every: float | None,
+    encryption_key_file: str | None,
 ) -> None:
     """Save a consistent snapshot of a running cluster.
 
@@ -48,22 +51,29 @@ def backup_command(
       kvstore backup FILE --since OLDER  write only the changes since OLDER
       kvstore backup --to DIR --keep 7   keep the 7 newest backups in DIR
       kvstore backup check FILE          verify an existing backup
+      kvstore backup create-key FILE     create a key for --encryption-key-file
 
     `backup check` needs no cluster, and exits with code 9 if the file is corrupt.
     """
-    from kvstore.cli.commands.backup import check, save  # noqa: PLC0415 - `--help` starts faster without them
+    from kvstore.cli.commands.backup import check, create_key, save  # noqa: PLC0415 - `--help` starts faster
 
+    if words[:1] == ("create-key",):
+        if len(words) != 2 or words[1] in ("", "-"):
+            raise click.UsageError("Give the name of one new file: `kvstore backup create-key FILE`.")
+        create_key.create_key(Path(words[1]).expanduser(), options.output)
+        return
+    key = load_encryption_key(encryption_key_file, options.credential_files)
     if since is not None and since != to:
         _EXISTING_PATH.convert(since, None, None)
     if len(words) > 1 and words[0] == "check":
         for word in words[1:]:
-            check.check_backup(Path(str(_EXISTING_PATH.convert(word, None, None))), options.output)
+            check.check_backup(Path(str(_EXISTING_PATH.convert(word, None, None))), key, options.output)
     elif to is not None and not words:
-        take_backup = partial(save.save_to_directory, options, to, keep or DEFAULT_KEEP, since)
+        take_backup = partial(save.save_to_directory, options, to, keep or DEFAULT_KEEP, since, key)
         if every is None:
             take_backup()
         else:
-            save.repeat_forever(take_backup, to, every)
+            save.repeat_forever(take_backup, to, every, key)
     elif len(words) != 1 or words[0] in ("check", "-") or to is not None:
         raise click.UsageError("Give either one FILE or --to DIR. To verify a backup, run `kvstore backup check FILE`.")
     elif keep is not None or every is not None or Path(words[0]).is_dir() or words[0].endswith("/"):
@@ -73,4 +83,4 @@ def backup_command(
     elif not (path := Path(words[0]).expanduser()).parent.is_dir():
         raise click.UsageError(f"The directory {path.parent} does not exist; create it first.")
     else:
-        save.save_to_file(options, path, since)
+        save.save_to_file(options, path, since, key)

@@ -20,41 +20,54 @@ from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup import rotation
 from kvstore.tools.backup.chain import find_backups, load_chain
+from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import Backup
 
 RETRY_S = 60.0
 """The delay before a failed periodic backup is retried, so that a short outage does not cost a whole interval."""
 
 
-def save_to_file(options: CliOptions, path: Path, since: Path | None) -> None:
+def save_to_file(options: CliOptions, path: Path, since: Path | None, key: EncryptionKey | None) -> None:
     """Save a backup to `path` and print its summary. Raises CommandFailed or KvstoreError on failure."""
-    show_fields(summarize_backup(_save(options, lambda _: path, since)), options.output)
+    show_fields(summarize_backup(_save(options, key, lambda _: path, since)), options.output)
 
 
-def save_to_directory(options: CliOptions, directory: Path, keep: int, since: Path | None) -> None:
+def save_to_directory(
+    options: CliOptions, directory: Path, keep: int, since: Path | None, key: EncryptionKey | None
+) -> None:
     """Save a timestamped backup in a directory, delete backups beyond the newest `keep`, and print a summary.
 
     If the backup fails, this raises CommandFailed or KvstoreError and deletes no old backup.
     """
     with backup_errors_as_failures(), rotation.lock_directory(directory):
-        save = partial(_save, options, lambda moment_ms: directory / rotation.file_name(moment_ms))
+        rotation.refuse_missing_key(directory, key)
+        save = partial(_save, options, key, lambda moment_ms: directory / rotation.file_name(moment_ms))
         if since is None or not since.samefile(directory):
             backup = save(since)
         else:
             try:
-                backup = save(since if rotation.can_build_on(directory, keep) else None)
+                backup = save(since if rotation.can_build_on(directory, keep, key) else None)
             except BaseFromOtherCluster:  # Scheduled backups must continue after a restore into a new cluster.
                 backup = save(None)
-        removed = rotation.rotate(directory, backup, keep)
+        removed = rotation.rotate(directory, backup, keep, key)
+        if kept := rotation.with_other_key(directory, key):
+            note(
+                f"kvstore: backups that are encrypted with another key are never deleted; {directory} has "
+                f"{len(kept)}, of which the newest is {kept[-1].name}"
+            )
     show_fields({**summarize_backup(backup), "removed": [path.name for path in removed]}, options.output)
 
 
-def repeat_forever(take_backup: Callable[[], None], directory: Path, interval_s: float) -> None:
+def repeat_forever(
+    take_backup: Callable[[], None], directory: Path, interval_s: float, key: EncryptionKey | None
+) -> None:
     """Take a backup whenever the newest backup in the directory is `interval_s` seconds old.
 
     The command does not simply take a backup each time it starts. Only the newest few backups are kept, so frequent
     restarts would then delete all older ones.
     """
+    with backup_errors_as_failures():
+        rotation.refuse_missing_key(directory, key)  # A retry cannot fix this error, so it ends the command.
     while True:
         for newest in find_backups(directory.glob(rotation.PATTERN))[-1:]:
             age_s = max(0, SystemClock().wall_ms() - newest.header.moment_ms) / 1000
@@ -67,10 +80,10 @@ def repeat_forever(take_backup: Callable[[], None], directory: Path, interval_s:
             time.sleep(min(interval_s, RETRY_S))
 
 
-def _save(options: CliOptions, path_for_time: PathForTime, since: Path | None) -> Backup:
+def _save(options: CliOptions, key: EncryptionKey | None, path_for_time: PathForTime, since: Path | None) -> Backup:
     async def save(base_chain: Sequence[Backup]) -> Backup:
         async with Nodes(options.endpoints, options.credentials) as nodes:
-            return await save_snapshot(nodes, path_for_time, base_chain, progress)
+            return await save_snapshot(nodes, path_for_time, base_chain, progress, key=key)
 
     with backup_errors_as_failures(), ProgressDisplay() as progress:
-        return signals.run(save(load_chain([since]) if since else []))
+        return signals.run(save(load_chain([since], key) if since else []))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from kvstore.cli.common.backup_keys import encryption_key_option
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import (
     DURATION,
@@ -19,7 +20,7 @@ _per_side_credentials = combine_options(
     [
         option(f"--{side}-{name}", metavar="FILE", help=f"Like --{name}, but only for {side.upper()}.")
         for side in ("from", "to")
-        for name in ("token-file", "ca", "cert", "key")
+        for name in ("token-file", "ca", "cert", "key", "encryption-key-file")
     ]
 )
 
@@ -37,6 +38,7 @@ _per_side_credentials = combine_options(
 @option("--delete", is_flag=True, help="Delete the keys that exist in TO but not in FROM.")
 @option("--timeout", type=DURATION, default="1m", help="How long to keep retrying when FROM or TO stops responding.")
 @credentials_options
+@encryption_key_option
 @_per_side_credentials
 @output_option(OUTPUT_HELP)
 @click.pass_obj
@@ -51,7 +53,7 @@ def copy_command(
     only_checks: bool,
     delete: bool,
     timeout: float,
-    **side_credential_files: str | None,
+    **files: str | None,
 ) -> None:
     """Copy keys between files, clusters, backups and etcd.
 
@@ -73,10 +75,13 @@ def copy_command(
 
     if only_checks and (follow or delete):
         raise click.UsageError("--check writes nothing, so it cannot be combined with --follow or --delete")
-    credential_files = options.credential_files | {name: file for name, file in side_credential_files.items() if file}
+    credential_files = options.credential_files | {name: file for name, file in files.items() if file}
     with backup_errors_as_failures():
         source_location = endpoints.parse_location("FROM", source, credential_files, must_exist=True)
         target_location = endpoints.parse_location("TO", target, credential_files, must_exist=only_checks)
+        source_location, target_location = endpoints.add_encryption_keys(
+            [source_location, target_location], files, credential_files
+        )
         if source_location.overlaps(target_location):
             raise click.UsageError(endpoints.SAME_STORE_MESSAGE)
         if follow and "backup" in (source_location.kind, target_location.kind):

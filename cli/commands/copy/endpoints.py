@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
 import click
+from click.core import ParameterSource
 
 from kvstore.api.addresses import backend_kind, parse_file_address
 from kvstore.backends.credentials import NO_CREDENTIALS, VARIABLES, Credentials
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
+from kvstore.cli.common.backup_keys import load_encryption_key
 from kvstore.client.stores import store_for_address
+from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import is_backup
 
 BACKUP_SUFFIXES = (".kvbackup", ".backup", ".kvb")
@@ -35,6 +38,8 @@ class CopyLocation:
     address: str
     """The absolute path of a file or backup, or the address of a cluster or engine."""
     credentials: Credentials = NO_CREDENTIALS
+    encryption_key: EncryptionKey | None = None
+    """The key with which a backup is decrypted or encrypted."""
 
     @property
     def is_local(self) -> bool:
@@ -92,6 +97,30 @@ def parse_location(role: str, text: str, credential_files: Mapping[str, str], *,
     except ValueError as error:
         raise click.UsageError(f"Invalid {role}: {error}") from None
     return location
+
+
+def add_encryption_keys(
+    locations: Sequence[CopyLocation], key_files: Mapping[str, str | None], credential_files: Mapping[str, str]
+) -> list[CopyLocation]:
+    """Return FROM and TO with the encryption key of each that is a backup.
+
+    `key_files` has the values of the three encryption options, by parameter name. The option for one side overrides
+    the option for both sides. Raises CommandFailed if a key file is unusable. Raises UsageError if an option on the
+    command line applies to no backup, because the user would then wrongly believe that the copy is encrypted.
+    """
+    shared = "encryption_key_file"
+    own_options = {side.role: f"{side.role.lower()}_{shared}" for side in locations if side.kind == "backup"}
+    options = {role: shared if key_files[own] is None else own for role, own in own_options.items()}
+    for name in (shared, f"from_{shared}", f"to_{shared}"):
+        is_given = click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if is_given and name not in options.values():
+            raise click.UsageError(
+                f"--{name.replace('_', '-')} applies to no backup in this copy, and only backups can be encrypted. "
+                "Nothing was copied. To write a backup, give backup:PATH or NAME.kvbackup as TO."
+            )
+    # Each file is read only once, because it may be a pipe.
+    keys = {name: load_encryption_key(key_files[name], credential_files) for name in set(options.values())}
+    return [replace(side, encryption_key=keys.get(options.get(side.role, ""))) for side in locations]
 
 
 def _local_location(

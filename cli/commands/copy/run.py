@@ -84,7 +84,7 @@ class CopyJob:
         """Open a store, or verify and open a backup together with the backups that it builds on."""
         if location.kind != "backup":
             return await self._open_store(location, stack)
-        chain = load_chain([Path(location.address)])
+        chain = load_chain([Path(location.address)], location.encryption_key)
         for backup in chain:
             backup.check(check_progress(self._progress, backup.path))
         summarize_backup(chain[-1])  # This warns about data that the backup omits.
@@ -114,20 +114,21 @@ class CopyJob:
         """Write a backup file by merging a chain of backups, taking a cluster snapshot, or reading a store's keys."""
         report = self._report
         credentials = self.source.credentials
+        key = self.target.encryption_key
         if isinstance(source, BackupSource):
             if path in [backup.path.resolve() for backup in source.chain]:
                 raise click.UsageError(
                     f"Cannot overwrite {path}, because the backup in FROM builds on it. Nothing was copied. "
                     "Choose a different target."
                 )
-            backup = merge(source, path)
+            backup = merge(source, path, key)
         elif self.source.kind == "cluster":
             async with Nodes(parse_endpoints(self.source.address, credentials.scheme), credentials) as nodes:
-                backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix)
+                backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix, key)
         else:
             report.print_line(SCOPE_NOTICE)
             signals.set_change_status(UNFINISHED_BACKUP_STATUS)
-            backup = await save(source, path, report)
+            backup = await save(source, path, report, key)
             signals.set_change_status("the backup is written, but was not compared with FROM; use --check to compare")
             await check(source, BackupSource([backup], self.prefix), report)
         signals.set_change_status(COMPLETE_STATUS)

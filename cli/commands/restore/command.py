@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from kvstore.cli.common.backup_keys import encryption_key_option, load_encryption_key
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
 
@@ -17,9 +18,12 @@ from kvstore.cli.common.options import common_options
     is_flag=True,
     help="Instead of restoring FILE, give up on an interrupted restore and serve the data that it has written.",
 )
+@encryption_key_option
 @common_options
 @click.pass_obj
-def restore_command(options: CliOptions, files: tuple[Path, ...], accept_partial: bool) -> None:
+def restore_command(
+    options: CliOptions, files: tuple[Path, ...], accept_partial: bool, encryption_key_file: str | None
+) -> None:
     """Load a backup into a new, empty cluster of any size.
 
     Start the nodes before the restore, and start applications after it. If FILE is a directory, its newest backup is
@@ -30,6 +34,7 @@ def restore_command(options: CliOptions, files: tuple[Path, ...], accept_partial
 
     \b
     Exit codes:
+      2  the encryption key is missing or wrong; nothing was written
       4  the cluster is not empty; nothing was written
       6  the restore was interrupted; run it again with the same backup
       9  a backup file is corrupt; nothing was written
@@ -43,6 +48,6 @@ def restore_command(options: CliOptions, files: tuple[Path, ...], accept_partial
     if accept_partial:
         run.accept_partial_restore(options)
     elif files:
-        run.restore_from(options, files)
+        run.restore_from(options, files, load_encryption_key(encryption_key_file, options.credential_files))
     else:
         raise click.UsageError("Missing argument 'FILE...'.")

@@ -15,6 +15,7 @@ from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_entries, load_chain
+from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
 
 UNFINISHED_STATUS = (
@@ -24,7 +25,7 @@ UNFINISHED_STATUS = (
 """The text that tells the user the cluster's state if a restore is interrupted after it has begun to write."""
 
 
-def restore_from(options: CliOptions, files: Sequence[Path]) -> None:
+def restore_from(options: CliOptions, files: Sequence[Path], key: EncryptionKey | None) -> None:
     """Verify the backup files, restore them into the cluster, and print a summary.
 
     Raises CommandFailed or KvstoreError on failure.
@@ -43,7 +44,7 @@ def restore_from(options: CliOptions, files: Sequence[Path]) -> None:
             await restore(nodes, chain, on_written)
 
     with backup_errors_as_failures(), ProgressDisplay() as progress:
-        chain = load_chain(files)
+        chain = load_chain(files, key)
         for backup in chain:
             backup.check(check_progress(progress, backup.path))
         total = chain[0].trailer.keys if len(chain) == 1 else sum(entry.is_user_value for entry in chain_entries(chain))

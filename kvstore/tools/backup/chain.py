@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import PARTIAL_SUFFIX, SUFFIX, Backup, BackupError, entry_key
 
 LENGTH_MAX = 100
@@ -26,30 +27,33 @@ Block = list[SnapshotEntry]
 """Consecutive entries of a backup or a snapshot, in key order."""
 
 
-def load_chain(paths: Sequence[Path]) -> list[Backup]:
+def load_chain(paths: Sequence[Path], key: EncryptionKey | None = None) -> list[Backup]:
     """Return the newest of the named backups and all the earlier backups that it builds on, oldest first.
 
     A directory in `paths` stands for its newest backup. The base of an incremental backup is searched for among the
     named files, then in their directories, and finally at the path that the base had when the incremental backup was
-    made.
+    made. Either all files of a chain are encrypted with `key`, or there is no key and none is encrypted.
 
     Raises:
+        KeyMismatch: The key does not match a file of the chain.
         BackupError: A base is missing, a file is corrupt, or the newest backup does not build on another named backup.
         OSError: A file cannot be read.
     """
-    named = [_newest_in(path) if path.is_dir() else Backup(path) for path in paths]
+    named = [_newest_in(path, key) if path.is_dir() else Backup(path, key) for path in paths]
     bases = {backup.header.base for backup in named}
     chain = [max(named, key=lambda backup: (backup.header.name not in bases, backup.header.moment_ms))]
     while chain[0].header.base and len(chain) < LENGTH_MAX:
-        chain.insert(0, _find_base(chain[0], named))
+        chain.insert(0, _find_base(chain[0], named, key))
     for backup in named:
         if backup.header not in [link.header for link in chain]:
             raise BackupError(f"Unrelated backups: {chain[-1].path} does not build on {backup.path}. Name only one")
+    for link in reversed(chain):
+        link.check_key()
     return chain
 
 
-def _newest_in(directory: Path) -> Backup:
-    found = find_backups(directory.iterdir())
+def _newest_in(directory: Path, key: EncryptionKey | None) -> Backup:
+    found = find_backups(directory.iterdir(), key)
     for path in directory.glob(f"[!.]*{SUFFIX}"):
         if not found or _may_be_newer(path, found[-1].path):
             # This raises if the file is unreadable. An older backup must not silently be used in its place.
@@ -63,7 +67,7 @@ def _may_be_newer(path: Path, other: Path) -> bool:
     return path.name > other.name or path.stat().st_mtime > other.stat().st_mtime
 
 
-def _find_base(backup: Backup, named: Sequence[Backup]) -> Backup:
+def _find_base(backup: Backup, named: Sequence[Backup], key: EncryptionKey | None) -> Backup:
     recorded_path = Path(os.fsdecode(backup.header.base_file))
     nearby = (path for directory in {candidate.path.parent for candidate in named} for path in directory.iterdir())
     for paths in (
@@ -72,7 +76,7 @@ def _find_base(backup: Backup, named: Sequence[Backup]) -> Backup:
         nearby,
         [recorded_path],
     ):
-        for candidate in find_backups(paths):
+        for candidate in find_backups(paths, key):
             if candidate.header.name == backup.header.base:
                 return candidate
     raise BackupError(
@@ -81,13 +85,16 @@ def _find_base(backup: Backup, named: Sequence[Backup]) -> Backup:
     )
 
 
-def find_backups(paths: Iterable[Path]) -> list[Backup]:
-    """Return the files among `paths` that have a valid backup header, oldest first. Unfinished files are skipped."""
+def find_backups(paths: Iterable[Path], key: EncryptionKey | None = None) -> list[Backup]:
+    """Return the files among `paths` that have a valid backup header, oldest first. Unfinished files are skipped.
+
+    The result includes encrypted backups that `key` does not open, because headers are not encrypted.
+    """
     found = []
     for path in paths:
         with suppress(BackupError, OSError):
             if path.suffix != PARTIAL_SUFFIX:
-                found.append(Backup(path))
+                found.append(Backup(path, key))
     return sorted(found, key=lambda backup: backup.header.moment_ms)
 
 

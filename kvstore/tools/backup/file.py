@@ -5,6 +5,10 @@
             frame lengths and contents so far
 
 Each frame is verified before it is used. The checksum is cumulative, so it also detects a missing or reordered frame.
+
+An encrypted backup starts with ENCRYPTED_MAGIC. Its header is not encrypted, so that chains and rotation can identify
+the file without the key. The header is followed by a frame with a salt and a key check value. In all later frames, the
+compressed MessagePack is encrypted as encryption.py describes. A file is complete only if it ends with the trailer.
 """
 
 from __future__ import annotations
@@ -29,9 +33,11 @@ from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.storage.fsync import sync_parent_directories
 from kvstore.tools.backup import file_locks
+from kvstore.tools.backup.encryption import KEY_CHECK_BYTES, SALT_BYTES, EncryptionKey, FrameCipher
 
 MAGIC_PREFIX = b"kvstore backup "
 MAGIC = MAGIC_PREFIX + b"1\n"
+ENCRYPTED_MAGIC = MAGIC_PREFIX + b"2\n"
 SUFFIX = ".kvbackup"
 PARTIAL_SUFFIX = ".partial"
 FRAME_BYTES = 1 << 20
@@ -56,6 +62,10 @@ class BackupError(Exception):
 
 class CorruptBackup(BackupError):
     """A backup file has changed since it was written, or the file is not a backup."""
+
+
+class KeyMismatch(BackupError):
+    """The encryption key is missing or wrong, or a key was given for a backup that is not encrypted."""
 
 
 class BackupHeader(Struct, frozen=True, tag="head"):
@@ -104,6 +114,15 @@ class BackupTrailer(Struct, tag="tail"):
         self.value_bytes = max([self.value_bytes, *lengths])
 
 
+class _StoredFrame(Struct):
+    """The content of a frame before it is decrypted and decompressed, and the frame's position in the file."""
+
+    content: bytes
+    previous_checksum: bytes
+    begin: int
+    end: int
+
+
 Frame = BackupHeader | list[SnapshotEntry] | BackupTrailer
 _decode = msgpack.Decoder(Frame).decode
 
@@ -140,6 +159,23 @@ def is_backup(path: Path) -> bool:
         return file.read(len(MAGIC_PREFIX)) == MAGIC_PREFIX
 
 
+def _read_magic(path: Path) -> bytes:
+    """Return the signature of a backup file. Raise CorruptBackup if this release does not know the signature."""
+    if not is_backup(path):
+        raise CorruptBackup(
+            f"Invalid backup: {path} is not a kvstore backup, or its first bytes are corrupt. "
+            "If the file is compressed or archived, unpack it first"
+        )
+    with path.open("rb") as file:
+        magic = file.read(len(MAGIC))
+    if magic not in (MAGIC, ENCRYPTED_MAGIC):
+        raise CorruptBackup(
+            f"Unsupported backup format: {path} is corrupt, was copied in text mode, "
+            "or needs a newer version of kvstore"
+        )
+    return magic
+
+
 def _create_partial_file(path: Path) -> tuple[int, str]:
     """Create and lock a temporary file next to `path`, and return its descriptor and name.
 
@@ -163,8 +199,11 @@ class BackupWriter:
     The data goes to a temporary file, and only finish() renames it to the final path. Any method can raise OSError.
     """
 
-    def __init__(self, path: Path, header: BackupHeader) -> None:
-        """Create the temporary file. Raise BackupError if `path` exists and is neither a backup nor an empty file."""
+    def __init__(self, path: Path, header: BackupHeader, key: EncryptionKey | None = None) -> None:
+        """Create the temporary file, which is encrypted if a key is given.
+
+        Raises BackupError if `path` exists and is neither a backup nor an empty file.
+        """
         if path.exists() and not is_backup(path) and (not path.is_file() or path.stat().st_size):
             raise BackupError(f"File exists: {path} is not a backup, so it was not replaced. Choose another name")
         self._path = path.resolve()
@@ -175,8 +214,13 @@ class BackupWriter:
         self._bytes = 0
         self.trailer = BackupTrailer()
         self._entries: list[SnapshotEntry] = []
-        self._file.write(MAGIC)
+        self._key = key
+        self._cipher: FrameCipher | None = None
+        self._file.write(ENCRYPTED_MAGIC if key else MAGIC)
         self._write(header)
+        if key:
+            self._cipher = FrameCipher(key)
+            self._write_content(self._cipher.key_frame)
         self._file.flush()  # If this process is killed, an empty leftover file would never be deleted.
 
     def __enter__(self) -> BackupWriter:
@@ -217,7 +261,7 @@ class BackupWriter:
         os.fsync(self._file.fileno())
         if not IS_POSIX:  # Windows cannot rename an open file. Elsewhere the file stays open to keep its lock.
             self._file.close()
-        backup = Backup(self._partial)
+        backup = Backup(self._partial, self._key)
         backup.check(on_checked)
         backup.path = self._partial.replace(self._path)
         sync_parent_directories(self._path)
@@ -225,23 +269,38 @@ class BackupWriter:
 
     def _write(self, frame: Frame) -> None:
         content = zlib.compress(msgpack.encode(frame), 1)
+        self._write_content(self._cipher.encrypt(content, self._digest.digest()) if self._cipher else content)
+
+    def _write_content(self, content: bytes) -> None:
         framed = len(content).to_bytes(4) + content
         self._digest.update(framed)
         self._file.write(framed + self._digest.digest())
 
 
 class Backup:
-    """A backup file that is being read. The constructor and all methods can raise OSError and CorruptBackup."""
+    """A backup file that is being read. The constructor and all methods can raise OSError and CorruptBackup.
 
-    def __init__(self, path: Path) -> None:
+    The header can be read without the encryption key. The methods raise KeyMismatch as check_key() does.
+    """
+
+    def __init__(self, path: Path, key: EncryptionKey | None = None) -> None:
         self.path = path
         self.size = path.stat().st_size
-        header, _ = next(self._frames(), (None, 0))
+        self._key = key
+        self.is_encrypted = _read_magic(path) == ENCRYPTED_MAGIC
+        header = self._decode(next(self._stored_frames()), None)
         if not isinstance(header, BackupHeader):
             raise self._corrupt("the file is truncated")
         self.header = header
         self.trailer = BackupTrailer()
         """The backup's totals, such as its number of keys. They are empty until the whole file has been read."""
+
+    def check_key(self) -> None:
+        """Raise KeyMismatch if the encryption key is missing or wrong, or if the backup does not need a key.
+
+        A key does not open an unencrypted backup, because anyone could have written that file.
+        """
+        next(self._frames())
 
     def check(self, on_progress: OnProgress) -> None:
         """Read the whole file to verify its checksums and to load its trailer."""
@@ -273,33 +332,61 @@ class Backup:
                     raise self._corrupt("the keys are out of order in the backup file")
                 last = keys[-1]
                 yield frame
-        raise self._corrupt("the file is truncated")
 
     def _frames(self) -> Iterator[tuple[Frame, int]]:
-        if not is_backup(self.path):
-            raise CorruptBackup(
-                f"Invalid backup: {self.path} is not a kvstore backup, or its first bytes are corrupt. "
-                "If the file is compressed or archived, unpack it first"
+        """Yield each decoded frame, with the offset at which it ends."""
+        frames = self._stored_frames()
+        header = next(frames)
+        cipher = self._cipher(next(frames).content) if self.is_encrypted else None
+        if self._key and not cipher:
+            raise KeyMismatch(
+                f"Not encrypted: an encryption key was given, but {self.path} is not encrypted. Nothing was written. "
+                "If you trust the file, read it without --encryption-key-file and KVSTORE_ENCRYPTION_KEY_FILE"
             )
+        yield self._decode(header, None), header.end
+        for frame in frames:
+            yield self._decode(frame, cipher), frame.end
+
+    def _cipher(self, key_frame: bytes) -> FrameCipher:
+        if len(key_frame) != SALT_BYTES + KEY_CHECK_BYTES:
+            raise self._corrupt("the encryption parameters are missing")
+        if self._key is None:
+            raise KeyMismatch(
+                f"Missing encryption key: {self.path} is encrypted. Nothing was written. "
+                "Pass its key with --encryption-key-file"
+            )
+        cipher = FrameCipher(self._key, key_frame[:SALT_BYTES])
+        if cipher.key_frame != key_frame:
+            raise KeyMismatch(
+                f"Wrong encryption key: {self.path} was encrypted with another key. Nothing was written. "
+                "Pass the key file with which the backup was taken"
+            )
+        return cipher
+
+    def _decode(self, frame: _StoredFrame, cipher: FrameCipher | None) -> Frame:
+        try:
+            content = cipher.decrypt(frame.content, frame.previous_checksum) if cipher else frame.content
+            decoded: Frame = _decode(zlib.decompressobj().decompress(content, FRAME_BYTES_MAX))
+        except (zlib.error, DecodeError, ValueError) as error:
+            raise self._corrupt(f"the frame at byte {frame.begin:,} cannot be decoded: {error}") from None
+        return decoded
+
+    def _stored_frames(self) -> Iterator[_StoredFrame]:
+        """Yield each frame after verifying its checksum. Reading past the last frame raises CorruptBackup."""
         digest = sha256()
         with self.path.open("rb") as file:
-            if file.read(len(MAGIC)) != MAGIC:
-                raise CorruptBackup(
-                    f"Unsupported backup format: {self.path} is corrupt, was copied in text mode, "
-                    "or needs a newer version of kvstore"
-                )
+            file.seek(len(MAGIC))
             while (begin := file.tell()) < self.size:
+                previous_checksum = digest.digest()
                 length = file.read(4)
                 content = file.read(min(int.from_bytes(length), FRAME_BYTES_MAX))
                 digest.update(length + content)
                 if len(checksum := file.read(digest.digest_size)) < digest.digest_size:
-                    return
+                    break
                 if checksum != digest.digest():
                     raise self._corrupt(f"bytes {begin:,} to {file.tell():,} do not match their checksum")
-                try:
-                    yield _decode(zlib.decompressobj().decompress(content, FRAME_BYTES_MAX)), file.tell()
-                except (zlib.error, DecodeError) as error:
-                    raise self._corrupt(f"the frame at byte {begin:,} cannot be decoded: {error}") from None
+                yield _StoredFrame(content, previous_checksum, begin, file.tell())
+        raise self._corrupt("the file is truncated")
 
     def _corrupt(self, reason: str) -> CorruptBackup:
         return CorruptBackup(

@@ -15,6 +15,7 @@ from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
 from kvstore.tools.backup.chain import chain_blocks, chain_entries
+from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import (
     FRAME_BYTES,
     Backup,
@@ -72,14 +73,14 @@ class BackupSource:
         return (entry for entry in chain_entries(self.chain) if entry.key.startswith(prefix))
 
 
-def merge(source: BackupSource, path: Path) -> Backup:
-    """Merge a full backup and its incremental backups into one full backup at `path`.
+def merge(source: BackupSource, path: Path, key: EncryptionKey | None = None) -> Backup:
+    """Merge a full backup and its incremental backups into one full backup at `path`, encrypted with `key` if given.
 
     Backup.check() must have been called on each backup.
     """
     last = source.chain[-1]
     with BackupWriter(
-        path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id)
+        path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id), key
     ) as writer:
         for block in chain_blocks(source.chain):
             writer.add_block(entries_under(source.prefix, block))
@@ -87,15 +88,15 @@ def merge(source: BackupSource, path: Path) -> Backup:
         return writer.finish()
 
 
-async def save(source: StoreEndpoint, path: Path, report: CopyReport) -> Backup:
-    """Write a backup of a store that does not support snapshots.
+async def save(source: StoreEndpoint, path: Path, report: CopyReport, key: EncryptionKey | None = None) -> Backup:
+    """Write a backup of a store that does not support snapshots, encrypted with `key` if given.
 
     Each page is read at a different time, so the backup is not consistent across keys if the store is being written.
     """
     now_ms = SystemClock().wall_ms()
     offset_s = _monotonic_offset_s()
     version = ballot_of(now_ms, 0, 0)
-    with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms)) as writer:
+    with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms), key) as writer:
         async for page in source.pages():
             block = []
             for item in page:
