@@ -36,8 +36,10 @@ class Header:
     line: int
     delimiter: str
     names: list[str]
-    is_padded: bool
-    """Whether the names have spaces around them. The spaces around the other cells are then taken as padding too."""
+    has_leading_spaces: bool
+    """Whether a space follows the delimiter. Spaces before the other cells are then taken as padding too."""
+    is_aligned: bool
+    """Whether a space precedes the delimiter. Spaces after the other cells are then taken as padding too."""
     has_title: bool
 
 
@@ -49,7 +51,7 @@ def find_header(lines: Iterable[str]) -> Header | None:
             cells = next(csv.reader([line[:CHUNK_BYTES]], delimiter=delimiter), [])
             names = [_column_name(cell) for cell in cells]
             if "key" in names and any(name in names for name in VALUE_FIELDS):
-                return Header(number, delimiter, names, any(cell != cell.strip() for cell in cells), has_title)
+                return Header(number, delimiter, names, f"{delimiter} " in line, f" {delimiter}" in line, has_title)
         has_title = has_title or (bool(line.strip(DELIMITERS + ' "\r\n')) and not line.lower().startswith("sep="))
     return None
 
@@ -61,7 +63,7 @@ def read_csv(source: TextSource) -> Records:
     lines = source.lines()
     header = _read_header(lines, source.warnings)
     csv.field_size_limit(CELL_CHARACTERS_MAX)
-    rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.is_padded, strict=True)
+    rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.has_leading_spaces, strict=True)
     while True:
         position = Position(header.line + rows.line_num + 1)
         try:
@@ -95,12 +97,14 @@ def _read_header(lines: Iterable[str], warnings: Warnings) -> Header:
             raise InvalidInput(position, f'the column "{name}" appears twice')
         if name and name not in KNOWN_FIELDS:
             warnings.add(position, f"the column {name!r:.40} is ignored")
-    if header.is_padded:
-        warnings.add(position, "the header has spaces around its names, so spaces before all cells are ignored")
+    if header.has_leading_spaces or header.is_aligned:
+        warnings.add(position, "the header has spaces around its names, so such spaces are ignored in all rows")
     return header
 
 
 def _record_of(row: list[str], header: Header, position: Position, warnings: Warnings) -> Record:
+    if header.is_aligned:
+        row = [cell.rstrip(" ") for cell in row]
     if any(cell.strip() for cell in row[len(header.names) :]):
         raise ValueError(
             f"the row has {len(row)} cells, but the header has {len(header.names)}; put double quotes around a cell "

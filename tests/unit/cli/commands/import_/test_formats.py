@@ -1,0 +1,142 @@
+"""The readers of `kvstore import FILE` accept files as people save them, and name the line and cause of a problem."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import tracemalloc
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvstore.cli.commands.import_.formats import text_source
+from kvstore.cli.commands.import_.formats.detection import detect_format, read_records
+from kvstore.cli.commands.import_.formats.records import InvalidInput, Record
+
+SAMPLES = {
+    "jsonl": '{"key": "a", "value": "blü"}\n\n{"Key": "b", "VALUE_BASE64": ""}\n',
+    "csv": "key,value\na,blü\nb,\n",
+    "spreadsheet": 'Settings;;\n;;\n"Value";"KEY";Owner\n"blü";a;me\n;;\n\n;b;\n',
+    "tabs": "sep=\t\nkey\tvalue\na\tblü\nb\t",
+    "padded": 'key , value\na   , "blü"\nb   , \n',
+    "env": "# Settings\n\nexport a = 'blü' # colour\nb=\n",
+    "etcd": '{"header":{"revision":2},"kvs":[{"key":"YQ==","value":"YmzDvA=="},{"key":"Yg=="}],"count":2}\n',
+    "consul": '[\n{"key": "a", "flags": 0, "value": "YmzDvA=="},\n{"key": "b", "flags": 0, "value": ""}\n]\n',
+    "list": '{"keys": [\n{"key": "a", "size": 4, "value": "blü"},\n{"key": "b", "size": 0, "value": ""}\n]}\n',
+}
+
+
+def records_of(path: Path, encoding: str | None = None, warnings: list[str] | None = None) -> Iterator[Record]:
+    with io.FileIO(path) as file:
+        source = text_source.TextSource(file, encoding)
+        for record in read_records(source, detect_format(source, path.name), allow_empty=False):
+            if isinstance(record, InvalidInput):
+                raise record
+            yield record
+    if warnings is not None:
+        warnings += source.warnings.messages()
+
+
+def read(path: Path, contents: str | bytes, **options) -> list[tuple[str, str]]:
+    path.write_bytes(contents.encode() if isinstance(contents, str) else contents)
+    return [(record.key, record.value.decode()) for record in records_of(path, **options)]
+
+
+@pytest.mark.parametrize("name", SAMPLES)
+def test_format_is_detected_in_every_encoding_and_with_every_line_ending(tmp_path: Path, name: str) -> None:
+    path, text, expected = tmp_path / "input", SAMPLES[name], [("a", "blü"), ("b", "")]
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be"):
+        for ending in ("\n", "\r\n", "\r"):
+            assert read(path, text.replace("\n", ending).encode(encoding)) == expected
+    assert read(path, gzip.compress(text.encode())) == expected
+    assert read(path, text.encode("cp1252"), encoding="windows-1252") == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        ("a.csv", 'key,value\r\na,"1,\r\n""2"""\r\nb, 007 \r\n', [("a", '1,\r\n"2"'), ("b", " 007 ")]),
+        ("a.env", 'a="1\r\n\\"2\\"\\n#"\nb=\'\\n$x\'\nc=x#y=z', [("a", '1\n"2"\n#'), ("b", "\\n$x"), ("c", "x#y=z")]),
+        (
+            "a.jsonl",
+            '{"key":1,"value":0.10000000000000000001}\n{"key":"b","value":{"x": [true, "\\ud83d\\ude00"]}}',
+            [("1", "0.10000000000000000001"), ("b", '{"x":[true,"\\ud83d\\ude00"]}')],
+        ),
+        ("a.json", '{"kvs":[{"key":"Yg=="},{"key":"YQ==","value":"eA=="}],"count":12345}', [("b", ""), ("a", "x")]),
+    ],
+)
+def test_values_are_exact_wherever_a_chunk_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, text: str, expected: list[tuple[str, str]]
+) -> None:
+    for size in range(8, len(text) + 2):
+        monkeypatch.setattr(text_source, "CHUNK_BYTES", size)
+        assert read(tmp_path / name, text) == expected, size
+
+
+@pytest.mark.parametrize(
+    ("name", "contents", "position", "cause"),
+    [
+        ("a.txt", "hello\n", "line 1", "format is unknown"),
+        ("a.xlsx", b"PK\x03\x04", "line 1", "save a spreadsheet as CSV"),
+        ("a.csv", "a,1\n", "line 1", "header row is missing"),
+        ("a.csv", "key,value,Value\n", "line 1", "appears twice"),
+        ("a.csv", 'key,value\na,"1\n2"\nb,1,5\n', "line 4", "has 3 cells"),
+        ("a.csv", "key,value\nb;1\n", "line 2", "only 1 of"),
+        ("a.csv", 'key,value\na,"1\nb,2\n', "line 2", "quotes do not match"),
+        ("a.csv", "key,value\na,1\nkey,value\n", "line 3", "repeats the header"),
+        ("a.csv", b"key,value\na,1\nb,Z\xfcrich\n", "line 3", "--encoding windows-1252"),
+        ("a.csv", "key,value,expires_at\na,1,2030-01-02\n", "line 2", "time zone"),
+        ("a.csv", "key,value,ttl\na,1,0\n", "line 2", "never expires"),
+        ("a.env", "a=1\nb\n", "line 2", "NAME=value"),
+        ("a.env", 'a="1\nb=2\n', "line 1", "no closing"),
+        ("a.env", 'a="1\nb="2"\n', "line 1", "in line 2 is followed"),
+        ("a.env", 'a="C:\\new"\n', "line 1", "Windows path"),
+        ("a.jsonl", '{"key":"a","value":"1"}\n{"key":"b"\n{"key":"c"}\n', "line 2", "invalid JSON"),
+        ("a.jsonl", b'{"key":"a","value":"1"}\n{"key":"b","value":"\xfc"}', "line 2", "not valid UTF-8"),
+        ("a.jsonl", '{"key":"a","value":null}', "line 1", "null"),
+        ("a.jsonl", '{"key":"a","value":"1","Value":"2"}', "line 1", "appears twice"),
+        ("a.jsonl", '{"key":"a","value_base64":"*"}', "line 1", "base64"),
+        ("a.json", '[{"key":"a","value":"blue"}]', "line 1, entry 1", "text or base64"),
+        ("a.json", '{"keys":[{"key":"a","size":1}]}', "line 1, entry 1", "--values"),
+        ("a.json", '{"keys":[\n{"key":"a","value":"1"}', "line 2, entry 1", "incomplete"),
+        ("a.json", '{"kvs":[{"key":"YQ=="},{"key":"Yg=="}]}', "line 1, entry 1", "--keys-only"),
+        ("a.json", '{"kvs":[{"key":"YQ==","value":"eA=="},{"key":"/w=="}]}', "line 1, entry 2", "not UTF-8"),
+        ("a.json", '{"kvs":[{"key":"YQ==","value":"eA=="}],"more":true}', "line 1", "--limit"),
+        ("a.json", '{"header":{},"count":3}', "line 1", "--count-only"),
+    ],
+)
+def test_bad_or_ambiguous_input_is_rejected(
+    tmp_path: Path, name: str, contents: str | bytes, position: str, cause: str
+) -> None:
+    with pytest.raises(InvalidInput, match=cause) as raised:
+        read(tmp_path / name, contents)
+    assert str(raised.value.position) == position
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        ('{"kvs":[{"key":"YQ==","value":"eA==","lease":7}]}', "had a lease"),
+        ('[{"key":"a/","flags":7,"value":null}]', "flags are ignored"),
+        ('{"key":"a","value":"1","expiry":3}', "'expiry' is ignored"),
+        ("Title\nkey,value\n", "text above it is ignored"),
+        ("a=${HOME}\n", "not expanded"),
+        ("a=1 #2\n", "taken as a comment"),
+    ],
+)
+def test_what_is_not_imported_causes_a_warning(tmp_path: Path, text: str, warning: str) -> None:
+    warnings: list[str] = []
+    read(tmp_path / "input", text, warnings=warnings)
+    assert [warning in message for message in warnings] == [True]
+
+
+def test_document_on_one_line_is_not_held_in_memory(tmp_path: Path) -> None:
+    path = tmp_path / "dump.json"
+    path.write_text('{"kvs":[' + ",".join(['{"key":"YQ==","value":"' + "eHh4" * 5_000 + '"}'] * 400) + "]}")
+    tracemalloc.start()
+    try:
+        assert sum(1 for _ in records_of(path)) == 400
+        assert tracemalloc.get_traced_memory()[1] < path.stat().st_size / 4
+    finally:
+        tracemalloc.stop()
