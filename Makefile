@@ -8,9 +8,9 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test lint docker-test production-test description reference http-reference python-reference bench \
-  bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale bench-queue \
-  bench-interference bench-dead overload loadtest convergence campaign clean
+.PHONY: run test lint docker-test production-test django-test description reference http-reference python-reference \
+  bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
+  bench-queue bench-interference bench-dead overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -34,6 +34,10 @@ docker-test: $(VENV)/.develops
 # ssh, and with Compose.
 production-test: $(VENV)/.develops
 	@$(BIN)/python -m pytest -rs tests/e2e/docker/production.py
+
+# Downloads the source archive of the installed Django, and runs its common cache backend tests on a file and a cluster.
+django-test: $(VENV)/.develops
+	@$(BIN)/python -m tests.e2e.integrations.django_suite
 
 # Generates valid and invalid requests from /openapi.json, and checks that a node behaves as that document describes.
 description: $(VENV)/.develops

@@ -1,0 +1,127 @@
+"""The settings of the Django cache backend, and what its session engine does when the store is unavailable."""
+
+from __future__ import annotations
+
+import importlib
+import math
+import socket
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.conf import settings
+from django.contrib.sessions.middleware import SessionMiddleware
+from django.core.cache import CacheHandler
+from django.core.exceptions import ImproperlyConfigured
+from django.http import HttpResponse
+from django.test import RequestFactory, override_settings
+
+import kvstore
+from kvstore.integrations.django import KvstoreCache, SessionStore
+
+MODULE = "kvstore.integrations.django"
+
+
+def caches_setting(location: object, **options: Any) -> dict[str, Any]:
+    return {"default": {"BACKEND": f"{MODULE}.KvstoreCache", "LOCATION": location, "OPTIONS": options}}
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Iterator[Path]:
+    """Configure Django to keep its sessions in a new file, and yield the file's path."""
+    if not settings.configured:
+        settings.configure(SECRET_KEY="test")
+    with override_settings(CACHES=caches_setting(tmp_path / "cache.db"), SESSION_ENGINE=MODULE):
+        yield tmp_path / "cache.db"
+
+
+@pytest.fixture
+def outage() -> Iterator[override_settings]:
+    """Yield settings with the address of a port that refuses connections."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield override_settings(CACHES=caches_setting(f"127.0.0.1:{unused.getsockname()[1]}", timeout=0.05))
+
+
+def test_location_is_a_string_a_list_a_path_or_absent(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    KvstoreCache(file, {}).set("k", "value")
+    monkeypatch.setenv("KVSTORE_ENDPOINTS", f"file:{file}")
+    for location in (f"file:{file}", [f"file:{file}"], "", None):
+        assert KvstoreCache(location, {}).get("k") == "value"
+
+    monkeypatch.setenv("KVSTORE_ENDPOINTS", f"file:{file}-other")
+    assert KvstoreCache("", {}).get("k") is None
+
+
+def test_caches_with_the_same_settings_share_a_client(file: Path) -> None:
+    first, second, other = (CacheHandler(caches_setting(file, timeout=seconds))["default"] for seconds in (9, 9, 8))
+
+    assert first._client is second._client
+    assert first._client is not other._client
+
+
+@pytest.mark.parametrize(
+    ("location", "options", "message"),
+    [
+        ("/var/cache.db", {}, "Invalid address"),
+        ("file:cache.db", {"timout": 1}, "timout"),
+        ("file:cache.db", {"timeout": math.nan}, "Invalid timeout"),
+        ("file:cache.db", {"MAX_ENTRIES": 10}, "does not evict"),
+    ],
+)
+def test_invalid_settings_are_rejected_at_once(location: str, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ImproperlyConfigured, match=message):
+        KvstoreCache(location, {"OPTIONS": options})
+
+
+@pytest.mark.parametrize(("timeout", "error"), [("60", TypeError), (math.nan, ValueError)])
+def test_an_invalid_timeout_is_rejected(file: Path, timeout: object, error: type[Exception]) -> None:
+    with pytest.raises(error, match="Invalid timeout"):
+        KvstoreCache(file, {}).set("k", 1, timeout)
+
+
+def test_calls_for_many_keys_take_more_keys_than_one_batch(file: Path) -> None:
+    cache = KvstoreCache(file, {"OPTIONS": {"timeout": 30}})
+    data = {f"k{number}": number for number in range(1001)}
+
+    cache.set_many(data)
+    assert cache.get_many(iter(data)) == data
+    cache.delete_many(iter(data))
+    assert cache.get_many(data) == {}
+
+
+async def test_an_outage_fails_the_request_and_keeps_the_session(file: Path, outage: override_settings) -> None:
+    session = SessionStore()
+    session["user"] = "alice"
+    session.save()
+    request = RequestFactory().get("/", headers={"Cookie": f"sessionid={session.session_key}"})
+    middleware = SessionMiddleware(HttpResponse)
+
+    with outage:
+        middleware.process_request(request)
+        with pytest.raises(kvstore.KvstoreError):
+            request.session.get("user")
+        with pytest.raises(kvstore.KvstoreError):
+            await request.session.aget("user")
+        assert not middleware.process_response(request, HttpResponse(status=500)).cookies
+
+    assert await SessionStore(session.session_key).aget("user") == "alice"
+
+
+def test_a_missing_or_unreadable_session_starts_empty(file: Path) -> None:
+    with kvstore.open(file) as db:
+        db.put(f"django-cache//:1:{SessionStore.cache_key_prefix}unreadable", b"\x80not a pickle")
+
+    for session in (SessionStore("not-stored"), SessionStore("unreadable")):
+        assert (session.load(), session.session_key) == ({}, None)
+
+
+def test_import_without_django_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, MODULE)
+    for name in [name for name in sys.modules if name.partition(".")[0] == "django"]:
+        monkeypatch.setitem(sys.modules, name, None)
+
+    with pytest.raises(ImportError, match=r'pip install "\.\[django\]"'):
+        importlib.import_module(MODULE)
