@@ -9,7 +9,7 @@ from kvstore.backends.arguments import to_seconds
 from kvstore.backends.credentials import Credentials, File
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import resolve_address, store_for_address
+from kvstore.client.stores import resolve_address, resolve_follow_members, store_for_address
 from kvstore.client.sync_client import Client
 from kvstore.values import Consistency
 
@@ -21,6 +21,7 @@ def connect(
     consistency: Consistency | None = None,
     routing: bool = True,
     idempotent: bool = True,
+    follow_members: bool | None = None,
     token: str | None = None,
     token_file: File | None = None,
     ca: File | None = None,
@@ -46,6 +47,9 @@ def connect(
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
             the write when the response is lost. With `idempotent=False`, a write whose response is lost raises
             `OutcomeUnknown`.
+        follow_members: If True, the client also uses the addresses that the cluster's members advertise, and follows
+            the members as nodes are added, replaced and removed. By default the setting comes from the environment
+            variable `KVSTORE_FOLLOW_MEMBERS`, or else is False. It has no effect on a local file or on etcd.
         token: The access token, for nodes that require authentication. By default the access token comes from the
             environment variable `KVSTORE_TOKEN`.
         token_file: The path of a file that contains the access token. By default the token file's path comes from the
@@ -62,7 +66,7 @@ def connect(
         A synchronous client, which any number of threads can share.
 
     Raises:
-        ValueError: An address is invalid, or a token or TLS file cannot be used.
+        ValueError: An address or an environment variable is invalid, or a token or TLS file cannot be used.
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = store_for_address(
@@ -71,6 +75,7 @@ def connect(
         timeout_s=to_seconds("timeout", timeout),
         routing=routing,
         idempotent=idempotent,
+        follow_members=resolve_follow_members(follow_members, os.environ),
     )
     return Client(store, consistency=consistency)
 
@@ -82,6 +87,7 @@ def connect_async(
     consistency: Consistency | None = None,
     routing: bool = True,
     idempotent: bool = True,
+    follow_members: bool | None = None,
     token: str | None = None,
     token_file: File | None = None,
     ca: File | None = None,
@@ -107,6 +113,9 @@ def connect_async(
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
             the write when the response is lost. With `idempotent=False`, a write whose response is lost raises
             `OutcomeUnknown`.
+        follow_members: If True, the client also uses the addresses that the cluster's members advertise, and follows
+            the members as nodes are added, replaced and removed. By default the setting comes from the environment
+            variable `KVSTORE_FOLLOW_MEMBERS`, or else is False. It has no effect on a local file or on etcd.
         token: The access token, for nodes that require authentication. By default the access token comes from the
             environment variable `KVSTORE_TOKEN`.
         token_file: The path of a file that contains the access token. By default the token file's path comes from the
@@ -123,7 +132,7 @@ def connect_async(
         An asynchronous client, for use on one event loop at a time.
 
     Raises:
-        ValueError: An address is invalid, or a token or TLS file cannot be used.
+        ValueError: An address or an environment variable is invalid, or a token or TLS file cannot be used.
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = store_for_address(
@@ -132,5 +141,6 @@ def connect_async(
         timeout_s=to_seconds("timeout", timeout),
         routing=routing,
         idempotent=idempotent,
+        follow_members=resolve_follow_members(follow_members, os.environ),
     )
     return AsyncClient(store, consistency=consistency)

@@ -34,6 +34,22 @@ def resolve_address(
     return address
 
 
+def resolve_follow_members(follow_members: bool | None, environ: Mapping[str, str]) -> bool:
+    """Return the given option, or else KVSTORE_FOLLOW_MEMBERS, or else False. Raise an error for an invalid value."""
+    if isinstance(follow_members, bool):
+        return follow_members
+    if follow_members is not None:
+        raise TypeError(f"Invalid follow_members: it must be True or False, not {type(follow_members).__name__}.")
+    if not (text := environ.get("KVSTORE_FOLLOW_MEMBERS")):
+        return False
+    from kvstore.api.text_values import strip_quotes, switch  # noqa: PLC0415 - slow to import
+
+    try:
+        return switch(strip_quotes(text) or "false")
+    except ValueError as error:
+        raise ValueError(f"Invalid KVSTORE_FOLLOW_MEMBERS {text!r}: {error}.") from None
+
+
 def store_for_address(
     address: str | Iterable[str],
     credentials: Credentials = NO_CREDENTIALS,
@@ -43,6 +59,7 @@ def store_for_address(
     idempotent: bool = True,
     may_repeat: bool = False,
     retry: bool = True,
+    follow_members: bool = False,
 ) -> Store:
     """Create the backend for an address, without connecting to it.
 
@@ -68,6 +85,7 @@ def store_for_address(
         idempotent=idempotent,
         may_repeat=may_repeat,
         retry=retry,
+        follow_members=follow_members,
     )
 
 

@@ -8,9 +8,9 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, finalize
 
 import msgspec
 import orjson
@@ -43,6 +43,9 @@ from kvstore.backends.store import (
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
 
+if TYPE_CHECKING:
+    from kvstore.backends.cluster.pool.known_members import KnownMembers
+
 LOCKS_PAGE_SIZE = "1000"
 """The number of locks to request per page, which is the most that a node returns."""
 
@@ -65,6 +68,8 @@ class HttpStore:
         idempotent: bool = True,
         may_repeat: bool = False,
         retry: bool = True,
+        follow_members: bool = False,
+        known_members: KnownMembers | None = None,
     ) -> None:
         """Create a store for the nodes at these endpoints. No connection is made yet.
 
@@ -78,6 +83,8 @@ class HttpStore:
             may_repeat: Whether the caller accepts that a write of a key may be applied twice. If so, writes are
                 retried without an idempotency key.
             retry: Whether to try a failed node again until the deadline, instead of trying each node once.
+            follow_members: Whether to use the addresses that the members advertise, and follow membership changes.
+            known_members: What a pickled store had learned about the members.
 
         Raises:
             ValueError: An endpoint is invalid, or a credentials file is unusable.
@@ -85,6 +92,8 @@ class HttpStore:
         self._endpoints = parse_endpoints(endpoints, credentials.scheme)
         self._credentials = credentials
         self._nodes = Nodes(self._endpoints, credentials, routing=routing, retry=retry, source=source)
+        if follow_members:  # The background task must end if the application drops the client without closing it.
+            finalize(self, self._nodes.follow_members(known_members).stop)
         self.timeout_s = timeout_s
         self._routing = routing
         self._may_repeat = may_repeat
@@ -96,7 +105,7 @@ class HttpStore:
         """
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle only the store's settings, because each process needs its own connections."""
+        """Pickle only the store's settings and the known members, because each process needs its own connections."""
         constructor = partial(
             HttpStore,
             timeout_s=self.timeout_s,
@@ -105,6 +114,8 @@ class HttpStore:
             may_repeat=self._may_repeat,
             retry=self._nodes.retry,
         )
+        if (follower := self._nodes.follower) is not None:
+            constructor = partial(constructor, follow_members=True, known_members=follower.known)
         return constructor, (self._endpoints, self._credentials)
 
     async def open(self) -> None:

@@ -79,6 +79,8 @@ async def _stream(
     headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(parser.id)} if parser.id else {})
     target = f"{WATCH}?{urlencode(query, quote_via=quote)}"
     pending = bytearray()
+    if nodes.follower is not None:
+        await nodes.follower.verify(endpoint, SILENCE_S)
     try:
         async with nodes.stream(endpoint, target, headers, SILENCE_S) as response:
             if response.status >= 400:

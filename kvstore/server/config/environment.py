@@ -18,7 +18,8 @@ _PREFIX = re.compile(r"\W*(export\s+)?KVSTORE_", re.IGNORECASE)
 mark, a quote or `export` in front of it.
 """
 _NON_NODE_VARIABLES = re.compile(
-    r"KVSTORE_(ENDPOINTS|CA|CERT|KEY|TOKEN(_FILE)?|LOCK_TOKEN|CONFIG|TEST_.*|(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))"
+    r"KVSTORE_(ENDPOINTS|FOLLOW_MEMBERS|CA|CERT|KEY|TOKEN(_FILE)?|LOCK_TOKEN|CONFIG|TEST_.*|"
+    r"(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))"
 )
 """Matches the known variables that are not node settings: those of the client, the `serve` command and the tests, and
 those that Kubernetes sets for a service named `kvstore`."""

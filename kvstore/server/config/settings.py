@@ -89,6 +89,13 @@ def _parse_seeds(text: str) -> tuple[HostPort, ...]:
     return tuple(parse_address(re.sub("^https?://|/+$", "", seed)) for seed in split_list(text)) if text else ()
 
 
+def _parse_advertised(text: str) -> HostPort | None:
+    address = parse_address(re.sub("^https?://|/+$", "", text)) if text else None
+    if address is not None and address.is_wildcard:
+        raise ValueError("the address must be one that clients can connect to, not 0.0.0.0 or [::]")
+    return address
+
+
 def _parse_zone(text: str) -> str:
     return parse_name(text) if text else ""
 
@@ -146,6 +153,13 @@ class NodeConfig:
         None,
         "The address on which the node serves the HTTP API to clients. Port 0 picks a free port.",
         lambda text: parse_address(text, port_min=0),
+    )
+    http_advertise: HostPort | None = _setting(
+        "HOST:PORT",
+        "",
+        "The address at which clients reach this node, if it differs from --http, for example behind NAT or a port "
+        "mapping.",
+        _parse_advertised,
     )
     peer: HostPort = _setting(
         "HOST:PORT", None, "The address at which the other nodes connect to this node.", parse_address
@@ -393,6 +407,15 @@ class NodeConfig:
         It differs from the listen address `peer` if that is a wildcard such as 0.0.0.0.
         """
         return next(member.peer for member in self.members if member.name == self.name)
+
+    @property
+    def advertised_http(self) -> HostPort:
+        """The address at which clients connect to this node.
+
+        A node that listens on a wildcard such as 0.0.0.0 advertises the host of its peer address by default.
+        """
+        host = self.advertised_peer.host if self.http.is_wildcard else self.http.host
+        return self.http_advertise or HostPort(host, self.http.port)
 
 
 SETTINGS = tuple(

@@ -136,7 +136,7 @@ class MembershipState:
             config.name,
             f"{self._engine.incarnation}.{self._process_id}",
             topology.by_name.get(config.name, config).zone,
-            str(config.http),
+            str(config.advertised_http),
         )
 
     @property

@@ -29,6 +29,7 @@ from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.http.connections.listening_sockets import reserved_port
 from kvstore.server.http.server import HttpServer
 from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.metrics import Metrics
@@ -64,7 +65,6 @@ class Node:
     _cluster: ClusterNode
     _view: NodeView
     _http: HttpServer
-    _http_address: HostPort
 
     def __init__(self, config: NodeConfig, addresses: ListenAddresses, admitted_to: Topology | None = None) -> None:
         """Create a node without opening any file or socket.
@@ -92,6 +92,15 @@ class Node:
         Raises StorageError, ConfigError or OSError, after which the caller must call `stop`. CorruptPages is raised
         before any peer has been contacted, so the caller can mark the database as corrupt and start a new Node.
         """
+        if self._config.http.port:
+            await self._start()
+            return
+        # The node advertises its HTTP port to its peers before it listens there, so it picks the port first.
+        with reserved_port(self._addresses.http[0]) as port:
+            self._config = dataclasses.replace(self._config, http=HostPort(self._config.http.host, port))
+            await self._start()
+
+    async def _start(self) -> None:
         config = self._config
         database = self.database
         tls = start_tls(config, self._tasks)
@@ -117,7 +126,6 @@ class Node:
         self._start_monitoring(tls)
         await self._connect_to_peers(topology)
         await self._http.start(tls.get(HTTP), self._addresses.http)
-        self._http_address = self._http.address
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
 
     async def stop(self) -> None:
@@ -148,9 +156,7 @@ class Node:
 
         Start it after this one stops.
         """
-        # Keep the HTTP port that is in use, in case the configured port is 0.
-        config = dataclasses.replace(self._config, http=self._http_address)
-        return Node(config, self._addresses, self.admission.result())
+        return Node(self._config, self._addresses, self.admission.result())
 
     # -- assembly ----------------------------------------------------------------------------------------------
 

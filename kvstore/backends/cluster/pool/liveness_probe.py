@@ -88,15 +88,17 @@ class LivenessProbe:
         """Return True if the node has responded so recently that it need not be probed."""
         return self._now_s() - self._nodes[endpoint].last_response_s < QUIET_S
 
-    async def check(self, endpoint: str, on_suspect: Callable[[], None] | None = None) -> str | None:
-        """Return None if the node is alive, and otherwise an error message. Probe the node unless it has just
-        responded.
+    async def check(
+        self, endpoint: str, on_suspect: Callable[[], None] | None = None, *, always_probe: bool = False
+    ) -> str | None:
+        """Return None if the node is alive, and otherwise an error message.
 
+        A node that has just responded is not probed, unless `always_probe` is set.
         `on_suspect` is called if the probe takes longer than usual. Raise RuntimeError if the client is closed.
         """
         node = self._nodes[endpoint]
         now_s = asyncio.get_running_loop().time
-        if now_s() - node.last_response_s < QUIET_S:
+        if now_s() - node.last_response_s < QUIET_S and not always_probe:
             return None
         probe_task = self._shared_probe(endpoint)
         while on_suspect is not None and not probe_task.done():

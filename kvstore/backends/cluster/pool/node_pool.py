@@ -14,6 +14,7 @@ import random
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from kvstore.api.node_identity import IDENTIFY
 from kvstore.api.paths import CLUSTER, LIVE
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
@@ -26,6 +27,8 @@ from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
 
 if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one request does not need it.
+    from kvstore.backends.cluster.pool.known_members import KnownMembers
+    from kvstore.backends.cluster.pool.member_follower import MemberFollower
     from kvstore.backends.cluster.routing.route import Destination
     from kvstore.backends.cluster.routing.router import Router
 
@@ -55,12 +58,15 @@ class NodePool:
         source: random.Random | None,
     ) -> None:
         self.connections = Connections(endpoints, credentials)
-        self.endpoints = self.connections.endpoints
+        self._configured = self.connections.endpoints
+        self.endpoints = self._configured
+        """The endpoints that receive requests. They change only if the client follows the cluster's members."""
+        self.follower: MemberFollower | None = None
         self.retry = retry
         self.random = source or random.Random()
-        self._routing = routing and len(self.endpoints) > 1
+        self._routing = routing
         self._router: Router | None = None
-        self._preferred = 0
+        self._preferred = self.endpoints[0]
         self.was_reached = False
         """Whether a node was ever found at these endpoints. If so, a failure means an outage and not a mistyped
         address.
@@ -71,6 +77,27 @@ class NodePool:
         self.keyless_until_s: dict[tuple[object, ...], float] = {}
         """For each endpoint and kind of write that rejected a generated idempotency key, when to try sending one again.
         """
+
+    def follow_members(self, known: KnownMembers | None = None) -> MemberFollower:
+        """Make the endpoints follow membership changes, starting from `known` if given. Call this before open()."""
+        from kvstore.backends.cluster.pool.member_follower import MemberFollower  # noqa: PLC0415 - rarely needed
+
+        self.follower = MemberFollower(self, self._configured, known)
+        self.use_endpoints(self.follower.known.endpoints)
+        return self.follower
+
+    def use_endpoints(self, endpoints: tuple[str, ...]) -> None:
+        """Send new requests to these endpoints. Attempts in progress continue at their nodes."""
+        self.endpoints = endpoints
+        self.connections.endpoints = endpoints
+        if self._preferred not in endpoints:
+            self._preferred = self.random_endpoint()
+        if self._router is not None:
+            self._router.use_endpoints(endpoints)
+
+    def random_endpoint(self) -> str:
+        """Return one of the endpoints in use."""
+        return self.random.choice(self.endpoints)
 
     def open(self) -> None:
         """Prepare for requests on the running event loop.
@@ -88,14 +115,18 @@ class NodePool:
         self.blocking = BlockingPool(addresses, credentials, self.pipeline)
         self.connections.add_close_callback(self.blocking.close)
         self._router = None
-        if self._routing:
+        if self.follower is not None:
+            self.follower.open()
+        if self._routing and (len(self.endpoints) > 1 or self.follower is not None):
             from kvstore.backends.cluster.routing.router import Router  # noqa: PLC0415
 
-            self._router = Router(self.endpoints, self._fetch_overview)
+            self._router = Router(self.endpoints, self.fetch_overview)
 
     async def close(self) -> None:
         """Close the connections. Requests in progress fail."""
         if self.connections.belong_to_running_loop:
+            if self.follower is not None:
+                await self.follower.close()
             if self._router is not None:
                 await self._router.close()
             await self.liveness.close()
@@ -103,7 +134,8 @@ class NodePool:
 
     def endpoint_at(self, address: str) -> str:
         """Return the URL for a HOST:PORT that a node advertised. The URL uses TLS if any configured endpoint does."""
-        return f"{'https' if any(endpoint.startswith('https:') for endpoint in self.endpoints) else 'http'}://{address}"
+        uses_tls = any(endpoint.startswith("https:") for endpoint in self._configured)
+        return f"{'https' if uses_tls else 'http'}://{address}"
 
     def is_contended(self, lock_path: str) -> bool:
         """Return True if another client recently held this lock, so a request should join its queue at once."""
@@ -127,15 +159,18 @@ class NodePool:
     def first_endpoint(self, route: Destination | None) -> str:
         """Return the endpoint to try first: the one that routing chooses, or else the last one that worked."""
         routed = self._router.first_endpoint(route) if self._router is not None and route is not None else None
-        return routed or self.endpoints[self._preferred]
+        return routed or self._preferred
 
     def endpoints_in_order(self, route: Destination | None) -> Iterator[str]:
         """Yield every endpoint once, in the order in which to try them."""
         yield (first := self.first_endpoint(route))
-        for step in range(len(self.endpoints)):
-            endpoint = self.endpoints[(self._preferred + step) % len(self.endpoints)]
-            if endpoint != first:
-                yield endpoint
+        yield from (endpoint for endpoint in self._endpoints_from(self._preferred) if endpoint != first)
+
+    def _endpoints_from(self, first: str) -> tuple[str, ...]:
+        """Return all endpoints in use, rotated to start at `first` if that is still one of them."""
+        endpoints = self.endpoints
+        start = endpoints.index(first) if first in endpoints else 0
+        return endpoints[start:] + endpoints[:start]
 
     def note_response(self, response: NodeResponse) -> None:
         """Update a node's state from its response: its liveness, its routing entry, and whether it is stopping."""
@@ -149,8 +184,10 @@ class NodePool:
 
     def deprioritize(self, endpoint: str) -> None:
         """If new requests currently try this endpoint first, make them try the next endpoint first instead."""
-        if self.endpoints[self._preferred] == endpoint:
-            self._preferred = (self._preferred + 1) % len(self.endpoints)
+        if self._preferred == endpoint:
+            self._preferred = next((other for other in self._endpoints_from(endpoint) if other != endpoint), endpoint)
+        if self.follower is not None:
+            self.follower.note_failure(endpoint)
         if self._router is not None:
             self._router.note_failure(endpoint)
 
@@ -167,9 +204,11 @@ class NodePool:
 
         The probe carries no access token, because a node delays its response to an invalid token.
         """
+        headers = {} if self.follower is None else {IDENTIFY: "true"}
+        response = None
         try:
             sent_s = self.loop.time()
-            response = await self.connections.send(endpoint, "GET", LIVE, timeout_s, with_token=False)
+            response = await self.connections.send(endpoint, "GET", LIVE, timeout_s, headers=headers, with_token=False)
             self.ids.note_time(endpoint, response.headers, self.loop.time() - sent_s)
             self._note_stopping(response)
         except ReadFailed as error:
@@ -178,11 +217,16 @@ class NodePool:
             # A node at its connection limit closes new connections, but is alive. A permanent error, such as a wrong
             # address, is left for the real request to report.
             return None if {"is_there", "is_lasting"} & set(error.fields) else str(error)
+        finally:
+            if self.follower is not None:
+                self.follower.note_probe(endpoint, None if response is None else response.headers)
         return None
 
-    async def _fetch_overview(self, endpoint: str, timeout_s: float) -> bytes | None:
+    async def fetch_overview(self, endpoint: str, timeout_s: float) -> bytes | None:
         """Return the body of the node's response to GET /v1/cluster, or None if the request fails."""
         try:
+            if self.follower is not None:
+                await self.follower.verify(endpoint, timeout_s)
             response = await self.connections.send(endpoint, "GET", CLUSTER, timeout_s)
         except KvstoreError:
             return None

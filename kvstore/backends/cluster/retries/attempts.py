@@ -139,6 +139,7 @@ class RequestAttempts:
         if (
             not self._may_pipeline(endpoint)
             or endpoint in pool.stopping
+            or (pool.follower is not None and not pool.follower.is_verified(endpoint))
             or policy.remaining_s() < FAST_PATH_TIMEOUT_S_MIN
         ):
             return None
@@ -189,12 +190,12 @@ class RequestAttempts:
         policy = self._policy
         while True:
             now_s = self._now_s()
-            endpoints = self._pool.endpoints_in_order(self._route) if request.only is None else [request.only]
+            endpoints = list(self._pool.endpoints_in_order(self._route)) if request.only is None else [request.only]
             ready = [endpoint for endpoint in endpoints if policy.not_before_s.get(endpoint, 0.0) <= now_s]
             if self._first_exchange is not None:
-                ready.sort(key=self._first_exchange.endpoint.__ne__)
+                ready = list(dict.fromkeys((self._first_exchange.endpoint, *ready)))
             if not ready:
-                await self._pause(min(policy.not_before_s.values()) - now_s)
+                await self._pause(min(policy.not_before_s[endpoint] for endpoint in endpoints) - now_s)
                 continue
             if self._first_exchange is None and not policy.has_time_for_attempt():
                 raise policy.final_error()
@@ -361,6 +362,8 @@ class RequestAttempts:
         request = self._request
         liveness = self._pool.liveness
         deadline_s = self._policy.attempt_deadline_s()
+        if self._pool.follower is not None and self._first_exchange is None:
+            await self._pool.follower.verify(endpoint, deadline_s - self._now_s())
         if request.is_read or len(self._pool.endpoints) == 1:
             if self._first_exchange is None and self._needs_clock(endpoint):
                 await liveness.probe(endpoint, (deadline_s - self._now_s()) * CLOCK_PROBE_SHARE)

@@ -90,6 +90,13 @@ class Router:
             self._refresh_task.cancel()
             await asyncio.wait([self._refresh_task])
 
+    def use_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Route to these endpoints from now on. New endpoints are chosen after the next refresh, which follows soon."""
+        for removed in set(self._endpoints) - set(endpoints):
+            self.note_failure(removed)
+        self._endpoints = endpoints
+        self._mark_stale()
+
     def first_endpoint(self, route: Destination) -> str | None:
         """Return the endpoint to try first, or None if the choice makes no difference or there is no routing table yet.
 
@@ -150,10 +157,11 @@ class Router:
         self._refresh_task = asyncio.create_task(self._refresh())  # noqa: TID251 - the task is kept
 
     async def _refresh(self) -> None:
+        endpoints = self._endpoints
         try:
-            overviews = await asyncio.gather(*(self._load_overview(endpoint) for endpoint in self._endpoints))
+            overviews = await asyncio.gather(*(self._load_overview(endpoint) for endpoint in endpoints))
             self._update_table(
-                {endpoint: overview for endpoint, overview in zip(self._endpoints, overviews, strict=True) if overview}
+                {endpoint: overview for endpoint, overview in zip(endpoints, overviews, strict=True) if overview}
             )
         finally:
             self._refresh_task = None

@@ -1,8 +1,8 @@
 """The routing table, which maps a key to the endpoint to try first. It is built from the nodes' views of their cluster.
 
-The table contains only endpoints that the client was configured with. The addresses that nodes advertise may be
-unreachable for the client, because of containers, port mappings or loopback addresses. The client learns which node is
-behind an endpoint from that endpoint's own response.
+The table contains only endpoints that the client already uses. The addresses that nodes advertise may be unreachable
+for the client, because of containers, port mappings or loopback addresses, so only pool/member_follower.py adds them.
+The client learns which node is behind an endpoint from that endpoint's own response.
 """
 
 from __future__ import annotations

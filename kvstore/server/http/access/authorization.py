@@ -22,6 +22,7 @@ from kvstore.server.auth.keyring import ROOT, Caller, Keyring
 from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant
 from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.backend import ClusterView
 from kvstore.server.http.parsing.conditions import KV_FENCE, fence_from_headers
 from kvstore.server.http.parsing.parameters import QueryParser
@@ -277,7 +278,8 @@ class AccessControl:
             # Clients probe /livez without a token and accept any response, so such a probe is not counted as a failure.
             self.failures["missing"] += context.request.raw_path != LIVE
             detail = f"Authentication required: the request has no token. Nothing was done. {HOW_TO_AUTHENTICATE}"
-            raise Problem("unauthenticated", detail, headers=_challenge(context))
+            headers = _challenge(context) + identity_header(context.request, self._view)
+            raise Problem("unauthenticated", detail, headers=headers)
         secret = secret_from_authorization(header)
         caller = self.keyring.find(secret)
         if caller is None:

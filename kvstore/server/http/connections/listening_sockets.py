@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 ACCEPTS_PER_TICK = 32
 """The most connections accepted per event loop iteration. Accepting one more needs another duplicate of the listening
@@ -17,6 +17,17 @@ BACKLOG = 4_096
 
 The operating system may impose a lower limit, such as net.core.somaxconn on Linux.
 """
+
+
+@contextlib.contextmanager
+def reserved_port(address: str) -> Iterator[int]:
+    """Yield a free port of this IP address. During the block, ListeningSockets can open the port, and the operating
+    system does not pick it for another socket.
+    """
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as placeholder:
+        placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        placeholder.bind((address, 0))
+        yield placeholder.getsockname()[1]
 
 
 class ListeningSockets:

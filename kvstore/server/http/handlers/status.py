@@ -11,6 +11,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
+from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.backend import ClusterView, Unreachable
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
@@ -22,7 +23,9 @@ from kvstore.storage.keyspace import partition_of
 
 async def live(context: RequestContext) -> Response:
     """Handle GET /livez, which always succeeds: a node that can respond is alive."""
-    return _health_response("live", ())
+    response = _health_response("live", ())
+    response.headers += identity_header(context.request, context.service.view)
+    return response
 
 
 async def ready(context: RequestContext) -> Response:

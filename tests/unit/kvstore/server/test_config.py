@@ -250,6 +250,24 @@ def test_allow_insecure_permits_a_non_loopback_http_address() -> None:
 
 
 @pytest.mark.parametrize(
+    ("flags", "advertised"),
+    [
+        ({"http": "127.0.0.2:80"}, "127.0.0.2:80"),
+        ({"http": "0.0.0.0:80"}, "127.0.0.1:80"),
+        ({"http": "[::]:80", "http_advertise": "https://DB1.example:8080/"}, "db1.example:8080"),
+    ],
+)
+def test_node_advertises_an_http_address_that_clients_can_connect_to(flags: dict[str, str], advertised: str) -> None:
+    assert str(load_config(VALID_FLAGS | flags | {"allow_insecure": "true"}, {}).advertised_http) == advertised
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0:80", "db1:0", "db1"])
+def test_advertised_http_address_needs_a_real_host_and_port(address: str) -> None:
+    with pytest.raises(ConfigError, match="--http-advertise"):
+        load_config(VALID_FLAGS | {"http_advertise": address}, {})
+
+
+@pytest.mark.parametrize(
     ("content", "words"),
     [
         (

@@ -1,0 +1,37 @@
+"""The HTTP headers with which a node identifies itself to a client that has not sent its access token yet.
+
+A client asks for them in `GET /livez`, to check who is listening at an address before it sends anything else there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+IDENTIFY = "KV-Identify"
+"""The request header that asks a node to identify itself."""
+IDENTITY = "KV-Identity"
+"""The response header with the cluster id, the incarnation and the epoch, separated by spaces."""
+
+
+class Identity(NamedTuple):
+    """Says which cluster a node belongs to, which node it is, and which topology it knows."""
+
+    cluster_id: str
+    """The cluster's id. It is derived from the initial settings, so two clusters can have the same id."""
+    incarnation: str
+    """The random id of the node's data directory, or "-" if the node is not a member."""
+    epoch: int
+
+    def header_line(self) -> str:
+        """Return this identity as a line of an HTTP response."""
+        return f"{IDENTITY}: {self.cluster_id} {self.incarnation} {self.epoch}\r\n"
+
+    @classmethod
+    def from_headers(cls, headers: Mapping[str, str]) -> Identity | None:
+        """Return the identity in a response, or None if there is no valid one, as with a node of an older release."""
+        try:
+            cluster_id, incarnation, epoch = headers.get(IDENTITY, "").split()[:3]
+            return cls(cluster_id, incarnation, int(epoch))
+        except ValueError:
+            return None
