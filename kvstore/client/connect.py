@@ -11,13 +11,13 @@ from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import resolve_address, resolve_follow_members, store_for_address
 from kvstore.client.sync_client import Client
-from kvstore.values import Consistency
+from kvstore.values import Consistency, Duration
 
 
 def connect(
     endpoints: str | Iterable[str] | None = None,
     *,
-    timeout: float = TIMEOUT_S,
+    timeout: Duration = TIMEOUT_S,
     consistency: Consistency | None = None,
     routing: bool = True,
     idempotent: bool = True,
@@ -39,7 +39,7 @@ def connect(
             `etcd://HOST,HOST` for etcd (see docs/guides/engines.md). By default the addresses come from the
             environment variable `KVSTORE_ENDPOINTS`. If that variable is unset or empty, the client connects to the
             nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to 7003.
-        timeout: The default time limit of each call in seconds, including retries.
+        timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
         consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
             `consistency=None`, the client uses the default level that the nodes are configured with.
         routing: If True, the client learns where keys are placed, and sends each request to a node that does not have
@@ -83,7 +83,7 @@ def connect(
 def connect_async(
     endpoints: str | Iterable[str] | None = None,
     *,
-    timeout: float = TIMEOUT_S,
+    timeout: Duration = TIMEOUT_S,
     consistency: Consistency | None = None,
     routing: bool = True,
     idempotent: bool = True,
@@ -105,7 +105,7 @@ def connect_async(
             `etcd://HOST,HOST` for etcd (see docs/guides/engines.md). By default the addresses come from the
             environment variable `KVSTORE_ENDPOINTS`. If that variable is unset or empty, the client connects to the
             nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to 7003.
-        timeout: The default time limit of each call in seconds, including retries.
+        timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
         consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
             `consistency=None`, the client uses the default level that the nodes are configured with.
         routing: If True, the client learns where keys are placed, and sends each request to a node that does not have

@@ -263,8 +263,8 @@ def test_node_advertises_an_http_address_that_clients_can_connect_to(flags: dict
 
 @pytest.mark.parametrize("address", ["0.0.0.0:80", "db1:0", "db1"])
 def test_advertised_http_address_needs_a_real_host_and_port(address: str) -> None:
-    with pytest.raises(ConfigError, match="--http-advertise"):
-        load_config(VALID_FLAGS | {"http_advertise": address}, {})
+    (error,) = config_errors(http_advertise=address)
+    assert "--http-advertise" in error
 
 
 @pytest.mark.parametrize(
