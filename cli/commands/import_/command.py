@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -177,7 +177,7 @@ async def import_files(
         files = [file for file in block if isinstance(file, SourceFile)]
         results = await client.batch([Get(file.key) for file in files]) if has_keys else [None] * len(files)
         stored = [stored_value(result) if isinstance(result, Value) else result for result in results]
-        pairs = zip(files, cast("list[StoredValue | KvstoreError | None]", stored), strict=True)
+        pairs = zip(files, stored, strict=True)
         await for_each_concurrently(pairs, lambda pair: import_file(*pair), concurrency)
     return report
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import islice
@@ -27,6 +28,9 @@ HEADER_LINE_MAX = 50
 """The last line that can be the header. A title is shorter, and a later match is more likely to be data."""
 CELL_CHARACTERS_MAX = 2 * VALUE_BYTES_CEILING
 """The longest cell, which has room for the largest value in base64. It limits the memory for an unclosed quote."""
+_TOTAL_LABELS = ("total", "totals", "subtotal", "grand total", "sum")
+_AMBIGUOUS_NUMBER = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
+"""Matches a number such as 1.500, whose separator marks decimals in some countries and thousands in others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +127,11 @@ def _record_of(row: list[str], header: Header, position: Position, warnings: War
         raise ValueError("the row repeats the header; remove it, or use JSON Lines if it really is a key and a value")
     if key != key.strip():
         warnings.add(position, "the key starts or ends with a space, which is kept")
+    if key[:1].isupper() and key.lower().rstrip(": ") in _TOTAL_LABELS:
+        warnings.add(position, "the row looks like a spreadsheet's total, but it is taken as a key")
+    for name in ("ttl", "expires_in"):
+        if _AMBIGUOUS_NUMBER.fullmatch(number := fields.get(name, "").strip()):
+            raise ValueError(f'"{name}" is {number}, which is ambiguous; write it as in 1500, 1.5 or 1500ms')
     return record_from_fields(position, fields)
 
 

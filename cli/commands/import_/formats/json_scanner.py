@@ -20,6 +20,19 @@ _NOT_SPACE = re.compile("[^ \t\r\n\ufeff]")
 """Matches the start of a token. Concatenated files can have a byte order mark in the middle."""
 
 
+_HINTS = {
+    "#/": "remove the comment, because JSON has no comments",
+    "`": "remove the Markdown code fence",
+    "'“”": 'put strings in straight double quotes (")',
+    "]}": "look for a trailing comma or a missing value",
+}
+"""The likely fix for a syntax error, by the characters at which the error is found."""
+
+
+def _hint(found: str) -> str:
+    return next((f"; {hint}" for characters, hint in _HINTS.items() if found and found in characters), "")
+
+
 def _reject_constant(name: str) -> None:
     raise ValueError(f"{name} is not a JSON value")
 
@@ -106,7 +119,7 @@ class JsonScanner:
             self._source.check_decoded(self.position, found)
             expected = " or ".join(map(repr, (character, *alternatives)))
             problem = f"found {found!r}" if found else "the file ends here, so it is incomplete"
-            raise InvalidInput(self.position, f"invalid JSON: expected {expected}, but {problem}")
+            raise InvalidInput(self.position, f"invalid JSON: expected {expected}, but {problem}{_hint(found)}")
         self._offset += 1
 
     def _syntax_error(self, error: json.JSONDecodeError) -> InvalidInput:
@@ -115,8 +128,9 @@ class JsonScanner:
             return InvalidInput(self.position, "invalid JSON: the file ends in this record, so it is incomplete")
         line = self._line + self._buffer.count("\n", self._offset, error.pos)
         cause = error.msg.removesuffix(" at").removesuffix(" starting")
+        hint = _hint(self._buffer[error.pos]) if cause.startswith("Expecting") else ""
         where = "" if line == self._line else f" (noticed in line {line})"
-        return InvalidInput(self.position, f"invalid JSON: {cause[0].lower()}{cause[1:]}{where}")
+        return InvalidInput(self.position, f"invalid JSON: {cause[0].lower()}{cause[1:]}{where}{hint}")
 
     def _is_near_end(self, offset: int) -> bool:
         return offset + LOOKAHEAD_CHARACTERS >= len(self._buffer)
