@@ -108,19 +108,151 @@ def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
         "app/large": "€Showing the first 64 KiB of 879 KiB",
     }.items():
         follow(page, "Keys")
-        expect(page.locator("td a")).to_have_text([ODD_KEY, "app/binary", "app/large"])
-        follow(page, key)
+        expect(page.locator("td a")).to_have_text(["app/"])
+        follow(page, "app/")
+        expect(page.locator("td a")).to_have_text(["../", "binary", "large"])
+        if key == ODD_KEY:
+            follow(page, "../")
+            expect(page.locator("td").nth(1)).to_have_text(MARKUP)
+        follow(page, key.rpartition("/")[2])
+        expect(page.locator("pre")).to_contain_text(shown.partition("Showing")[0])
+        expect(page.get_by_role("button")).to_have_text(["Sign out", "Download", "Reload"])
+        follow(page, "Compare its replicas")
         expect(card(page, "has a value")).to_contain_text([shown] * 3)
 
     follow(page, "Keys")
     page.get_by_label("Key prefix").fill("app/b")
     page.keyboard.press("Enter")
-    expect(page.locator("td a")).to_have_text(["app/binary"])
+    expect(page.locator("td a")).to_have_text(["binary"])
     expect(page.get_by_label("Key prefix")).to_be_focused()
+
+    follow(page, "API")
+    page.get_by_role("heading", name="Keys and values").click()
+    expect(page.get_by_role("heading", name="PUT /v1/kv/{key}")).to_be_visible()
 
     wait_until(lambda: call_as_root(cluster, "DELETE", "/v1/tokens/app").status < 500, "the token to be revoked")
     follow(page, "Keys")
     expect(page.get_by_label("Token")).to_be_visible()
+
+
+def open_key(page: Page, key: str) -> None:
+    page.goto("/ui#key?" + urlencode({"key": key}))
+    expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()
+
+
+def click(page: Page, name: str) -> None:
+    page.get_by_role("button", name=name, exact=True).press("Enter")
+
+
+def save(page: Page, result: str = "Saved.") -> None:
+    click(page, "Save")
+    expect(page.get_by_role("status")).to_have_text(result)
+
+
+def stored(cluster: ProxiedCluster, key: str) -> HttpResponse:
+    return until_ok(lambda: call_as_root(cluster, "GET", kv_path(key)))
+
+
+def test_keys_that_are_not_valid_url_paths_are_created_and_deleted(page: Page, cluster: ProxiedCluster) -> None:
+    sign_in(page)
+    follow(page, "Keys")
+    for key in ("a//b", "..", "a/", "%2F", " #?+&"):
+        click(page, "New key")
+        page.get_by_label("Key", exact=True).fill(key)
+        page.get_by_label("Value").fill(f"value of {key}")
+        click(page, "Save")
+        expect(page.locator("pre")).to_have_text(f"value of {key}")
+        assert stored(cluster, key).body.decode() == f"value of {key}"
+        click(page, "Delete")
+        click(page, "Delete the key")
+        expect(page.get_by_label("Key prefix")).to_have_value(key[: key.rfind("/") + 1])
+        assert call_as_root(cluster, "GET", kv_path(key)).status == 404
+
+
+def test_editing_changes_only_what_the_user_changed(page: Page, cluster: ProxiedCluster) -> None:
+    document = b'{"id":12345678901234567890,"price":1.10,"note":"a, \\"b\\": {}","tags":[]}'
+    until_ok(lambda: call_as_root(cluster, "PUT", kv_path("edit/json", ttl="1h"), document))
+    version = stored(cluster, "edit/json").headers["etag"]
+    sign_in(page)
+    open_key(page, "edit/json")
+    assert page.locator("pre").text_content() == (
+        '{\n  "id": 12345678901234567890,\n  "price": 1.10,\n  "note": "a, \\"b\\": {}",\n  "tags": []\n}'
+    )
+    click(page, "Edit")
+    save(page, "Nothing was changed.")
+    assert stored(cluster, "edit/json").headers["etag"] == version
+    click(page, "Edit")
+    page.get_by_label("Expiry").select_option("after")
+    page.get_by_role("textbox", name="Time to live").fill("2h")
+    save(page)
+    assert stored(cluster, "edit/json").body == document
+    click(page, "Edit")
+    page.get_by_label("Value").fill("{")
+    click(page, "Save")
+    expect(page.get_by_role("alert")).to_contain_text("Invalid JSON")
+    page.get_by_label("Value").fill("{}")
+    save(page)
+    edited = stored(cluster, "edit/json")
+    assert (edited.body, edited.headers["content-type"]) == (b"{}", "application/json")
+    assert 3_600 < float(edited.headers["kv-expires-in"]) <= 7_200
+
+    for key, value, typed, added in (
+        ("edit/crlf", b"\xef\xbb\xbfa\r\nb", "\nc", b"\r\nc"),
+        ("edit/mixed", b"\na\r\nb\rc", "\nd", b"\nd"),
+        ("edit/binary", b"\xff\x00\r\n", "80", b"\x80"),
+    ):
+        put(cluster, key, value)
+        open_key(page, key)
+        click(page, "Edit")
+        page.get_by_label("Content type").fill("application/x-test")
+        page.get_by_label("Value").press("Control+End")
+        page.keyboard.insert_text(typed)
+        save(page)
+        assert stored(cluster, key).body == value + added
+
+
+def test_conflict_keeps_the_stored_value_and_the_text_of_the_user(page: Page, cluster: ProxiedCluster) -> None:
+    put(cluster, "edit/shared", b"1")
+    sign_in(page)
+    open_key(page, "edit/shared")
+    click(page, "Edit")
+    page.get_by_label("Value").fill("2")
+    put(cluster, "edit/shared", b"3")
+    click(page, "Save")
+    expect(card(page, "Conflict: the key was changed").locator("pre")).to_have_text("3")
+    follow(page, "Keys")
+    page.go_back()
+    expect(page.get_by_label("Value")).to_have_value("2")
+    assert stored(cluster, "edit/shared").body == b"3"
+    click(page, "Overwrite with my changes")
+    expect(page.get_by_role("status")).to_have_text("Saved.")
+    assert stored(cluster, "edit/shared").body == b"2"
+
+    click(page, "Delete")
+    put(cluster, "edit/shared", b"4")
+    click(page, "Delete the key")
+    expect(page.get_by_role("alert")).to_contain_text("Nothing was deleted")
+
+    page.goto("/ui#new?prefix=edit/shared")
+    click(page, "Save")
+    expect(card(page, "Conflict: the key already exists").locator("pre")).to_have_text("4")
+
+
+def test_failure_tolerance_follows_the_placement_of_partitions(page: Page) -> None:
+    def assess(available: str, *partitions: str) -> list[Any]:
+        """Assess partitions that are written as one letter for each replica, with `>` before the future replicas."""
+        fields = ("replicas", "future_replicas")
+        homes = [dict(zip(fields, map(list, text.split(">")), strict=False)) for text in partitions]
+        script = "async ([homes, up]) => (await import('/ui/availability.js')).assess(homes, new Set(up))"
+        found = page.evaluate(script, [homes, available])
+        return [found["spare"], "".join(found["critical"]), found["withoutQuorum"]]
+
+    assert assess("abcdef", "abc", "def") == [1, "", 0]
+    assert assess("bcdef", "abc", "def") == [0, "bc", 0]
+    assert assess("bcef", "abc", "def") == [0, "bcef", 0]
+    assert assess("cdef", "abc", "def") == [-1, "", 1]
+    assert assess("abcd", "abcde") == [1, "", 0]
+    assert assess("ab", "abc>acd") == [-1, "ab", 1]
 
 
 def test_replica_comparison_is_paginated_and_omits_deleted_keys(cluster: ProxiedCluster) -> None:
@@ -190,7 +322,10 @@ def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page,
         expect(page.get_by_role("status")).to_have_text(f"{level} write: {outcome}")
     expect(card(page, "n1 has a value")).to_contain_text("hello")
     expect(card(page, "is unreachable")).to_have_count(2)
+    follow(page, "Keys")
+    expect(card(page, "This list may be out of date")).to_be_visible()
     follow(page, "Requests")
+    expect(card(page, "n2, n3 are unavailable")).to_contain_text("Strong writes fail for all keys.")
 
     def write_and_check() -> None:  # The page shows only the last ten seconds.
         for level in ("strong", "weak"):
@@ -198,6 +333,10 @@ def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page,
         expect(page.locator("td:first-child")).to_contain_text(["strong put", "weak put"], timeout=5_000)
 
     until_it_passes(write_and_check)
+    cluster.heal()
+    cluster.cut(["n3"], ["n1", "n2"])
+    follow(page, "Overview")
+    expect(card(page, "n3 is")).to_contain_text("The cluster still serves all keys. No more nodes may fail.")
     cluster.heal()
     put(cluster, "console/try", b"the same everywhere")
 

@@ -80,6 +80,9 @@ async def preference_lists(context: RequestContext) -> Response:
         {"replicas": [*map(topology.name_of, owners)], "arriving": topology.names(set(all_replicas) - set(owners))}
         for owners, all_replicas in zip(topology.owners, topology.replica_ids, strict=True)
     ]
+    for partition, (_, *future_sets) in zip(partitions, topology.replica_sets, strict=True):
+        for node_ids in future_sets:
+            partition["future_replicas"] = [*map(topology.name_of, node_ids)]
     return json_response({"epoch": topology.epoch, "partitions": partitions if topology.epoch else []})
 
 

@@ -8,7 +8,12 @@ from html import escape
 from aiohttp import hdrs
 
 from kvstore.server.http.handlers.reference.document import JsonObject, MethodsByPath, build_document
-from kvstore.server.http.handlers.reference.rendering import CONTENT_SECURITY_POLICY, html_page, markdown_page
+from kvstore.server.http.handlers.reference.rendering import (
+    CONTENT_SECURITY_POLICY,
+    html_page,
+    html_reference,
+    markdown_page,
+)
 from kvstore.server.http.parsing.media_types import accepts
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
@@ -40,7 +45,10 @@ class ReferenceHandlers:
         accept = ",".join(request.headers.getall(hdrs.ACCEPT, ()))
         if "text/html" in accept.lower() and accepts(accept, "text/html"):
             own_url = f"{self._service.scheme}://{escape(request.headers.get('Host', ''))}"
-            page = html_page(self._current_document(), self._service.view).replace(EXAMPLE_URL, own_url)
+            document = self._current_document()
+            is_for_console = request.headers.get("X-Requested-With") == "console"
+            page = html_reference(document) if is_for_console else html_page(document, self._service.view)
+            page = page.replace(EXAMPLE_URL, own_url)
             headers = (
                 f"Content-Type: text/html; charset=utf-8\r\nContent-Security-Policy: {CONTENT_SECURITY_POLICY}\r\n"
             )

@@ -13,7 +13,16 @@ from kvstore.server.http.handlers.reference.content import Block, Example, Headi
 from kvstore.server.http.handlers.reference.document import JsonObject
 from kvstore.server.metrics import VERSION
 
-_STYLE = resources.files(__package__).joinpath("page.css").read_text("utf-8")
+_CONSOLE_FILES = resources.files("kvstore.server.http.handlers").joinpath("ui")
+_STYLE = _CONSOLE_FILES.joinpath("style.css").read_text("utf-8")
+_TABS = "".join(
+    f'<a href="/ui#{page}">{title}</a>'
+    for page, title in re.findall(
+        r'<a href="#(\w+)">(.*?)</a>', _CONSOLE_FILES.joinpath("index.html").read_text("utf-8")
+    )
+    if page != "api"
+)
+"""The links to the console's pages. The home page takes the place of the console's own API page."""
 _PAGE = resources.files(__package__).joinpath("page.html").read_text("utf-8")
 """The HTML template. Node and cluster names contain only a-z, 0-9, '.' and '-', so it inserts them unescaped."""
 CONTENT_SECURITY_POLICY = (
@@ -31,24 +40,36 @@ def markdown_page(document: JsonObject) -> str:
 
 def html_page(document: JsonObject, view: ClusterView) -> str:
     """Return a node's home page, which shows the state of the node and its cluster above the HTTP reference."""
-    blocks = list(reference_blocks(document))
     reasons = escape("; ".join(view.not_ready_reasons()))
     members = [
         f"<tr><td>{_link(member.name, member.http)}<td>{member.state}<td>{escape(member.zone)}"
         for member in view.members
     ]
-    topics = [block.text for block in blocks if isinstance(block, Heading) and block.level == 2]
     return _PAGE.format(
         view=view,
         style=_STYLE,
-        state=f'<b class="ill">not ready</b>: {reasons}' if reasons else '<b class="well">ready</b>',
+        tabs=_TABS,
+        tone="bad" if reasons else "good",
+        state=f"not ready: {reasons}" if reasons else "ready",
         version=VERSION,
         count=len(view.members),
         zone="Zone" if any(member.zone for member in view.members) else "",
         members="".join(members),
-        topics="".join(f'<a href="#{_anchor(text)}">{escape(text)}</a>' for text in topics),
-        reference="".join(map(_html, blocks)),
+        reference=html_reference(document),
     )
+
+
+def html_reference(document: JsonObject) -> str:
+    """Return the reference as HTML in which each topic is collapsed until the reader opens it."""
+    parts = []
+    end_of_topic = ""
+    for block in reference_blocks(document):
+        if isinstance(block, Heading) and block.level == 2:
+            parts.append(f'{end_of_topic}<details class="card"><summary>{_html(block)}</summary>')
+            end_of_topic = "</details>"
+        else:
+            parts.append(_html(block))
+    return f'<div class="reference">{"".join(parts)}{end_of_topic}</div>'
 
 
 def _markdown(block: Block) -> str:
@@ -71,7 +92,7 @@ def _html(block: Block) -> str:
         case Table(columns, rows):
             titles = "".join(f"<th>{_inline_html(cell)}" for cell in columns)
             lines = "".join("<tr>" + "".join(f"<td>{_inline_html(cell)}" for cell in row) for row in rows)
-            return f"<table><tr>{titles}{lines}</table>"
+            return f'<div class="table plain"><table><thead><tr>{titles}<tbody>{lines}</table></div>'
         case Example(command, status, response):
             output = f"\n<samp>{escape(response)}</samp>" if response else ""
             return f"<pre><b>{status}</b>{escape(command)}{output}</pre>"

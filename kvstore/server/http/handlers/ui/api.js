@@ -20,11 +20,16 @@ export class Problem extends Error {
   }
 }
 
+/** Return the headers that every request of the console has. */
+export function requestHeaders() {
+  const headers = { "X-Requested-With": "console" }; // Prevents the browser's own password dialog.
+  return token.get() ? { ...headers, Authorization: `Bearer ${token.get()}` } : headers;
+}
+
 /** Send a request and return the response. Throws Problem if there is no response or if its status is 401. */
 export async function send(method, path, query = {}, body = undefined) {
   const secret = token.get();
-  const headers = { "X-Requested-With": "console" }; // Prevents the browser's own password dialog.
-  if (secret) headers.Authorization = `Bearer ${secret}`;
+  const headers = requestHeaders();
   const url = `${location.origin}${path}?${new URLSearchParams(query)}`;
   const options = { method, headers, body, cache: "no-store", signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) };
   const response = await fetch(url, options).catch(() => {
@@ -39,11 +44,20 @@ export async function send(method, path, query = {}, body = undefined) {
 export const readProblem = (response) => response.json().catch(() => ({ detail: `HTTP ${response.status}.` }));
 
 /** Send a GET request and return the JSON body. Throws Problem if the request fails. */
-export async function get(path, query) {
-  const response = await send("GET", path, query);
+export const get = async (path, query) => readJson(await send("GET", path, query));
+
+/** Send a POST request with a JSON body, and return the JSON body of the response. Throws Problem if it fails. */
+export const post = async (path, query, body) =>
+  readJson(await send("POST", path, query, new Blob([JSON.stringify(body)], { type: "application/json" })));
+
+async function readJson(response) {
   if (!response.ok) throw new Problem(response.status, (await readProblem(response)).detail);
   return response.json();
 }
+
+/** Return false if the caller certainly lacks a permission for a key. The node makes the exact check. */
+export const may = (caller, permission, key) =>
+  permittedPrefixes(caller, permission).some((prefix) => key.startsWith(prefix));
 
 /** Return the key prefixes for which the caller, as described by /v1/whoami, has a permission. */
 export function permittedPrefixes(caller, permission) {

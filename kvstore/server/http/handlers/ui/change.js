@@ -22,11 +22,12 @@ export async function latestChange(caller) {
   const { candidates } = await get("/v1/cluster");
   const progress = isAdmin(caller) && (await get("/v1/cluster/progress"));
   const change = progress ? progress.state !== "none" && progressCard(progress) : await summaryCard();
-  return [
-    change || note("No membership change is in progress."),
-    candidates.map(({ name }) => p(`${name} is waiting to join: `, code(`kvstore cluster join ${name}`))),
-  ];
+  return [change || note("No membership change is in progress."), waitingToJoin(candidates)];
 }
+
+/** Name the nodes that are waiting to join, each with the command that admits it. */
+export const waitingToJoin = (candidates) =>
+  candidates.map(({ name }) => p(`${name} is waiting to join: `, code(`kvstore cluster join ${name}`)));
 
 async function summaryCard() {
   const { moving } = await get("/v1/cluster");

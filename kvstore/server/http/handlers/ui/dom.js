@@ -12,12 +12,16 @@ export const heading = (...children) => h("h2", {}, children);
 export const code = (text) => h("code", {}, text);
 export const note = (...children) => h("p", { className: "quiet" }, children);
 export const cards = (...children) => h("div", { className: "cards" }, children);
+export const row = (...children) => h("div", { className: "row" }, children);
+export const button = (label, onclick, className = "") => h("button", { type: "button", onclick, className }, label);
 export const field = (label, input) => h("label", { className: "field" }, label, input);
 export const input = (properties) => h("input", { autocapitalize: "off", spellcheck: false, ...properties });
 
 /** The tone of a badge or card is "good", "warn", "bad" or "". It sets a colour, which must only reinforce the text. */
 export const badge = (tone, text) => h("span", { className: `badge ${tone}` }, text);
 export const card = (tone, title, ...body) => h("section", { className: `card ${tone}` }, heading(title), body);
+/** Create a card for an error or a question. Screen readers announce it, and it can take the focus. */
+export const alertCard = (title, ...body) => Object.assign(card("bad", title, body), { role: "alert", tabIndex: -1 });
 
 export const pageUrl = (page, query) => `#${page}?${new URLSearchParams(query)}`;
 export const link = (page, query, ...children) => h("a", { href: pageUrl(page, query) }, children);
@@ -35,15 +39,15 @@ export function form(submit, ...children) {
   return h("form", { onsubmit }, children);
 }
 
-export function table(columns, rows) {
+export function table(columns, rows, kind = "") {
   const cell = (content, index) => {
     const element = h("td", {}, content);
     element.dataset.label = columns[index];
     return element;
   };
   const head = h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name))));
-  const body = h("tbody", {}, rows.map((row) => h("tr", {}, row.map(cell))));
-  return h("div", { className: "table" }, h("table", {}, head, body));
+  const body = h("tbody", {}, rows.map((cells) => h("tr", {}, cells.map(cell))));
+  return h("div", { className: `table ${kind}` }, h("table", {}, head, body));
 }
 
 /** Create a list of names and values, omitting the names that have no value. */

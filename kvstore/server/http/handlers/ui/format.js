@@ -11,9 +11,13 @@ export const parseSeconds = (text) => parseInt(text, 10) / (text.endsWith("ms") 
 
 export function duration(seconds) {
   const minutes = Math.floor(seconds / 60);
+  if (minutes >= 1440) return `${Math.floor(minutes / 1440)} d ${Math.floor(minutes / 60) % 24} h`;
   if (minutes >= 60) return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
   return `${minutes ? `${minutes} min ` : ""}${Math.floor(seconds % 60)} s`;
 }
+
+/** Describe when a value expires, given the API's field `expires_in`, which is absent for a value without a TTL. */
+export const expiry = (seconds) => (seconds === undefined ? "never" : `in ${duration(seconds)}`);
 
 export function size(bytes) {
   const power = Math.min(4, Math.floor(Math.log2(bytes || 1) / 10));

@@ -1,62 +1,88 @@
-// The page for one key. It shows what each replica stores, side by side.
+// The pages that show, edit, delete and create one key. They do not refresh, so the user acts on what is shown.
 
-import { get, timeout } from "./api.js";
-import { badge, card, cards, code, h, heading, literal, note, p, propertyList } from "./dom.js";
-import { hexDump, size, timestamp } from "./format.js";
-import { live } from "./live.js";
+import { may } from "./api.js";
+import { alertCard, button, card, code, h, link, literal, note, p, pageUrl, propertyList, row } from "./dom.js";
+import { drafts, editor } from "./editor.js";
+import { breadcrumbs, folderOf } from "./folders.js";
+import { expiry, size } from "./format.js";
+import { readKey, writeIfUnchanged } from "./store.js";
+import { valueView } from "./value.js";
 
-const DUMPED_BYTES_MAX = 1_024;
-const AGREEMENTS = {
-  same: ["good", "agree"],
-  changing: ["warn", "being written"],
-  different: ["bad", "differ"],
-  unknown: ["warn", "not all respond"],
-};
-export const STATES = {
-  value: "has a value",
-  deleted: "has a tombstone",
-  expired: "has an expired value",
-  absent: "has no record",
-  unfit: "is unhealthy",
-  unreachable: "is unreachable",
-};
+/** How long the browser has to start a download before the memory of the value is released. */
+const DOWNLOAD_MS = 60_000;
 
-export const agreement = (compared) => badge(...AGREEMENTS[compared.agreement]);
-export const keyPage = ({ key = "" }) => [heading(literal(key)), live("Replicas", () => compareReplicas(key))];
-
-export async function compareReplicas(key) {
-  const compared = await get("/v1/replicas/values", { key, timeout });
-  const advice = ["Anti-entropy will repair it. To repair it now, run ", code("kvstore repair"), "."];
-  return [
-    p(`In partition ${compared.partition}. Replicas: `, agreement(compared)),
-    cards(compared.replicas.map(replicaCard)),
-    compared.agreement === "different" && note("Viewing a key does not repair it. ", advice),
-  ];
+export function newKeyPage({ prefix = "" }) {
+  const content = h("div", {}, drafts.get(location.hash) ?? editor(prefix, null));
+  content.addEventListener("finished", ({ detail: { savedKey: key } }) => {
+    if (content.isConnected) location.hash = key ? pageUrl("key", { key }) : pageUrl("keys", { prefix });
+  });
+  return [breadcrumbs(prefix), content];
 }
 
-function replicaCard(replica) {
-  const isUnavailable = ["unfit", "unreachable"].includes(replica.state);
-  return card(
-    (replica.behind && "bad") || (isUnavailable ? "warn" : "good"),
-    [`${replica.name} ${STATES[replica.state]} `, replica.behind && badge("bad", "behind")],
-    propertyList({
-      Version: replica.version && code(replica.version),
-      Expires: replica.expires_at && timestamp(replica.expires_at),
-      Size: "size" in replica && size(replica.size),
-      Type: replica.content_type && literal(replica.content_type),
-      "SHA-256": replica.sha256 && code(`${replica.sha256.slice(0, 16)}…`),
-    }),
-    replica.size > 0 && valuePreview(replica),
+export function keyPage({ key = "" }, caller) {
+  const page = location.hash;
+  const content = h("div", {}, note("Loading…"));
+  const show = (...children) => content.replaceChildren(h("div", {}, children));
+
+  const edit = (entry) => {
+    show(editor(key, entry));
+    content.querySelector("textarea").focus();
+  };
+  const askToDelete = (entry) => {
+    const actions = row(button("Delete the key", () => remove(entry), "danger"), button("Cancel", reload));
+    show(alertCard("Delete this key?", p("This cannot be undone."), actions), details(entry));
+    content.querySelector("[role=alert]").focus();
+  };
+  const remove = async (entry) => {
+    for (const control of content.querySelectorAll("button")) control.disabled = true;
+    try {
+      const isDeleted = await writeIfUnchanged(key, entry, { op: "delete" });
+      if (isDeleted) return content.isConnected && (location.hash = pageUrl("keys", { prefix: folderOf(key) }));
+      load(alertCard("Conflict: the key was changed after you opened it", p("Nothing was deleted.")));
+    } catch (problem) {
+      load(alertCard("Cannot delete the key", p(problem.message)));
+    }
+  };
+  const actions = (entry) =>
+    row(
+      may(caller, "write", key) && [button("Edit", () => edit(entry)), button("Delete", () => askToDelete(entry))],
+      button("Download", () => download(key, entry.bytes)),
+      button("Reload", reload),
+    );
+  const load = async (message) => {
+    try {
+      const entry = await readKey(key);
+      if (drafts.has(page)) return show(note("These changes are not saved yet."), drafts.get(page));
+      const create = may(caller, "write", key) && p(link("new", { prefix: key }, "Create it"));
+      show(message, entry ? [actions(entry), details(entry)] : card("", "The key does not exist", create));
+    } catch (problem) {
+      show(message, card("bad", "Cannot read the key", p(problem.message), button("Try again", reload)));
+    }
+  };
+  const reload = () => load();
+
+  content.addEventListener("finished", ({ detail: { message } }) =>
+    load(message && h("p", { className: "card good", role: "status" }, message)),
   );
+  load();
+  const replicas = p(link("replicas", { key }, "Compare its replicas"));
+  return [breadcrumbs(folderOf(key)), h("h2", { className: "key" }, literal(key)), content, replicas];
 }
 
-function valuePreview({ value: text, value_base64: base64, size: totalBytes }) {
-  const bytes = base64 ? Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0)) : new TextEncoder().encode(text);
-  const isText = !base64 && !/[^\P{Cc}\t\r\n]/u.test(text);
-  const shown = isText ? bytes : bytes.subarray(0, DUMPED_BYTES_MAX);
-  return [
-    h("pre", { tabIndex: 0 }, isText ? text : hexDump(shown)),
-    !isText && note("Binary, shown as hexadecimal."),
-    shown.length < totalBytes && note(`Showing the first ${size(shown.length)} of ${size(totalBytes)}.`),
-  ];
+function details(entry) {
+  const expiresAt = "expires_in" in entry && new Date(Date.now() + entry.expires_in * 1000);
+  const properties = propertyList({
+    "Content type": literal(entry.content_type),
+    Size: size(entry.bytes.length),
+    Expires: [expiry(entry.expires_in), expiresAt && ` (${expiresAt.toLocaleString()})`],
+    Version: code(entry.version),
+  });
+  return h("section", { className: "card value" }, properties, valueView(entry.bytes));
+}
+
+/** Save the value as a file. The generic type stops the browser from displaying a stored HTML page. */
+function download(key, bytes) {
+  const href = URL.createObjectURL(new Blob([bytes], { type: "application/octet-stream" }));
+  h("a", { href, download: key.slice(folderOf(key).length) || "value" }).click();
+  setTimeout(() => URL.revokeObjectURL(href), DOWNLOAD_MS);
 }

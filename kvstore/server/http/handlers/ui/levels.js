@@ -3,9 +3,9 @@
 import { get, permittedPrefixes, readProblem, send, timeout, token } from "./api.js";
 import { badge, card, cards, code, field, form, h, heading, input, literal, note, p, table } from "./dom.js";
 import { millis } from "./format.js";
-import { compareReplicas } from "./key.js";
 import { live } from "./live.js";
 import { health } from "./members.js";
+import { compareReplicas } from "./replicas.js";
 
 const LEVELS = {
   strong: "Needs a majority of the key's replicas. A read sees every earlier strong write.",
@@ -22,7 +22,7 @@ export function levelsPage(_, caller) {
   const key = input({ value: ownKey, required: true, pattern: "(?!\\.\\.?$).*", title: "Any key except . and .." });
   const value = input({ value: "hello" });
   const results = h("div", {}, note("No requests sent yet."));
-  const latest = h("p", { role: "status" });
+  const latest = h("p", { role: "status", className: "latest" });
   const replicas = h("div", {});
   const history = [];
 

@@ -2,12 +2,15 @@
 
 import { get, token } from "./api.js";
 import { card, code, field, form, h, input, note, p } from "./dom.js";
-import { keyPage } from "./key.js";
+import { drafts } from "./editor.js";
+import { keyPage, newKeyPage } from "./key.js";
 import { keysPage } from "./keys.js";
 import { levelsPage } from "./levels.js";
 import { locksPage } from "./locks.js";
 import { overviewPage } from "./overview.js";
 import { placementPage } from "./placement.js";
+import { referencePage } from "./reference.js";
+import { replicasPage } from "./replicas.js";
 import { requestsPage } from "./requests.js";
 
 /** The pages by name. Each `draw` function receives the URL fragment's parameters and the response of /v1/whoami. */
@@ -15,10 +18,13 @@ const PAGES = {
   overview: { title: "Overview", draw: overviewPage },
   requests: { title: "Requests", draw: requestsPage },
   keys: { title: "Keys", draw: keysPage },
-  key: { title: "Replicas of a key", draw: keyPage, tab: "keys" },
+  key: { title: "Key", draw: keyPage, tab: "keys" },
+  new: { title: "New key", draw: newKeyPage, tab: "keys" },
+  replicas: { title: "Replicas of a key", draw: replicasPage, tab: "keys" },
   locks: { title: "Locks", draw: locksPage },
   placement: { title: "Key placement", draw: placementPage },
   levels: { title: "Try consistency levels", draw: levelsPage },
+  api: { title: "HTTP reference", draw: referencePage },
 };
 
 const main = document.querySelector("main");
@@ -83,6 +89,7 @@ async function start() {
 }
 
 signOut.onclick = () => {
+  drafts.clear();
   token.forget();
   askForToken();
 };

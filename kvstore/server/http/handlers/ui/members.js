@@ -1,6 +1,8 @@
 // Shows the members and their health. The server decides which members are slow, and reports them in /v1/stats.
 
 import { get } from "./api.js";
+import { availability } from "./availability.js";
+import { waitingToJoin } from "./change.js";
 import { badge, bar, card, h, link, note, p, table } from "./dom.js";
 import { count, millis, number, percent, size } from "./format.js";
 
@@ -51,14 +53,16 @@ export function timeBars(times) {
 }
 
 export async function memberFindings() {
-  const { members, node, convergence } = await fetchCluster();
+  const cluster = await fetchCluster();
+  const { members, node, convergence } = cluster;
+  const { tone, text } = await availability(cluster);
   const unhealthy = members.filter(problemOf);
   const more = p(link("requests", {}, "Show latencies and round trips"));
   if (!unhealthy.length && convergence.unfit.length) {
     return card("warn", `${node} is not ready`, note(convergence.unfit[0]));
   }
   if (!unhealthy.length) {
-    return card("good", "All nodes are healthy", p(`${count(members.length, "member")} up.`), more);
+    return card(tone, "All nodes are healthy", p(`${count(members.length, "member")} up.`), text, more);
   }
   const explain = ({ name, state, slow, unfit }) => [
     slow.map((finding) => [p(finding.detail), note(finding.advice)]),
@@ -66,11 +70,11 @@ export async function memberFindings() {
     !slow.length && ["down", "suspect"].includes(state) && p(`${node} receives no heartbeats from ${name}.`),
   ];
   const title = unhealthy.map((member) => `${member.name} is ${problemOf(member)}`).join(", ");
-  return card("bad", title, unhealthy.map(explain), more);
+  return card(tone === "warn" ? "warn" : "bad", title, text, unhealthy.map(explain), more);
 }
 
 export async function memberTable() {
-  const { members, node, n, convergence } = await fetchCluster();
+  const { members, candidates, node, n, convergence } = await fetchCluster();
   const timesOf = ({ name, figures }) => {
     const trips = members.flatMap((other) => other.figures?.round_trips[name]?.now_ms ?? []);
     return figures ? [figures.commit?.now_ms, trips.length ? Math.min(...trips) : null] : [null, null];
@@ -90,6 +94,7 @@ export async function memberTable() {
   return [
     table(["Node", "Health", "Requests/s", "Disk commit", "Round trip", "Stalled", "Disk free"], members.map(row)),
     note(`Each key is stored on ${count(n, "node")}. Round trips are measured from the nearest other member.`),
+    waitingToJoin(candidates),
     convergence.hints > 0 && p(`${node} stores ${count(convergence.hints, "hint")} for unreachable replicas.`),
   ];
 }

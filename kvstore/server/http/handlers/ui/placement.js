@@ -13,7 +13,7 @@ const cell = (role, title = "") => h("span", { className: `cell ${role}`, title 
 
 export function placementPage(_, caller) {
   const key = input({ required: true });
-  const find = () => (location.hash = pageUrl("key", { key: key.value }));
+  const find = () => (location.hash = pageUrl("replicas", { key: key.value }));
   return [
     form(find, field("Key", key), h("button", {}, "Find its replicas")),
     live("Partitions", partitionMap),

@@ -1,6 +1,7 @@
 // The requests page. It shows request rates and latencies by consistency level, and round trips between members.
 
 import { get } from "./api.js";
+import { outageCard } from "./availability.js";
 import { badge, card, cards, heading, link, note, p, propertyList, table } from "./dom.js";
 import { millis, number } from "./format.js";
 import { live } from "./live.js";
@@ -15,7 +16,7 @@ const STATES = {
   changing: "is switching to another topology",
 };
 
-export const requestsPage = () => live("Requests", draw);
+export const requestsPage = () => [live("Nodes", outageCard), live("Requests", draw)];
 
 async function draw() {
   const { members, slow } = await get("/v1/stats");

@@ -1,0 +1,66 @@
+// Works out from the placement of the partitions whether the cluster still serves, and how many more nodes may fail.
+
+import { get } from "./api.js";
+import { card, h, note, p } from "./dom.js";
+import { count, number } from "./format.js";
+
+const NAMES_MAX = 8;
+
+/** Return true if a member cannot take part in a strong write, because it is unreachable or unhealthy. */
+const isUnavailable = ({ state, unfit }) => state === "down" || state === "suspect" || unfit.length > 0;
+
+/**
+ * Compare the partitions of /v1/cluster/homes with the names of the available nodes.
+ *
+ * `spare` is the number of further nodes, no matter which, that may fail before a partition loses its majority.
+ * `critical` names the nodes whose failure alone would cause that. A moving partition needs two majorities.
+ */
+export function assess(partitions, available) {
+  const up = (names) => names.filter((name) => available.has(name));
+  const margin = (names) => up(names).length - (Math.floor(names.length / 2) + 1);
+  const setsOf = ({ replicas, future_replicas: future }) => (future ? [replicas, future] : [replicas]);
+  const sets = partitions.flatMap(setsOf);
+  return {
+    spare: sets.reduce((least, names) => Math.min(least, margin(names)), Infinity),
+    critical: [...new Set(sets.filter((names) => margin(names) === 0).flatMap(up))].sort(),
+    withoutQuorum: partitions.filter((partition) => setsOf(partition).some((names) => margin(names) < 0)).length,
+  };
+}
+
+/** Return the `tone` and the sentences that describe the availability of the cluster in a response of /v1/cluster. */
+export async function availability({ members, node, restore_unfinished: isRestoring }) {
+  const { partitions } = await get("/v1/cluster/homes");
+  if (!partitions.length) return { tone: "warn", text: p(`${node} is not a member of a cluster yet.`) };
+  if (isRestoring) return { tone: "bad", text: p("The cluster serves no keys, because a restore is unfinished.") };
+  const available = new Set(members.filter((member) => !isUnavailable(member)).map(({ name }) => name));
+  const { spare, critical, withoutQuorum } = assess(partitions, available);
+  if (withoutQuorum) return { tone: "bad", text: outage(withoutQuorum, partitions.length, node) };
+  const isDegraded = available.size < members.length;
+  const nodes = (amount) => count(amount, isDegraded ? "more node" : "node");
+  const names = critical.length > NAMES_MAX ? `${critical.length} of the nodes` : critical.join(", ");
+  const tolerance = spare
+    ? `${nodes(spare)} may fail.`
+    : `No ${isDegraded ? "more nodes" : "node"} may fail${critical.length < available.size ? ` among ${names}` : ""}.`;
+  const verdict = isDegraded && [h("b", {}, "The cluster still serves all keys."), " "];
+  return { tone: isDegraded ? "warn" : "good", text: p(verdict, tolerance) };
+}
+
+function outage(lost, total, node) {
+  const keys = lost === total ? "all keys" : `about ${number((100 * lost) / total)}% of the keys`;
+  return [
+    p(h("b", {}, `Strong writes fail for ${keys}.`), ` ${lost} of ${count(total, "partition")} have no quorum.`),
+    note(
+      "Strong reads also need a majority of a key's replicas, but weak requests need only one. ",
+      `This is the view from ${node}. If the network is split, other nodes may still have a quorum.`,
+    ),
+  ];
+}
+
+/** Return a card that names the unavailable nodes and says what follows, or false if all nodes are available. */
+export async function outageCard() {
+  const cluster = await get("/v1/cluster");
+  const names = cluster.members.filter(isUnavailable).map(({ name }) => name);
+  if (!names.length) return false;
+  const { tone, text } = await availability(cluster);
+  return card(tone, `${names.join(", ")} ${names.length > 1 ? "are" : "is"} unavailable`, text);
+}

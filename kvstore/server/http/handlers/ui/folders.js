@@ -1,0 +1,77 @@
+// Lists one folder of keys, with the start of each value. A folder is a key prefix that ends with a slash.
+
+import { get, timeout } from "./api.js";
+import { card, h, link, literal, note, p, row, table } from "./dom.js";
+import { expiry, size } from "./format.js";
+import { readKeys } from "./store.js";
+import { textOf } from "./value.js";
+
+const PAGE_SIZE = 50;
+const EMPTY_PAGES_MAX = 20;
+/** Larger values are not fetched for the list, so that a folder of large values opens quickly. */
+const PREVIEW_BYTES_MAX = 32 << 10;
+const PREVIEW_CHARACTERS = 80;
+
+export const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
+
+/** Create links to the root and to each folder that contains the prefix. */
+export function breadcrumbs(prefix) {
+  const folders = [...prefix.matchAll(/[^/]*\//g)].map(({ 0: name, index }) =>
+    link("keys", { prefix: prefix.slice(0, index) + name }, literal(name)),
+  );
+  const links = [link("keys", {}, "All keys"), folders.map((folder) => [" › ", folder])];
+  return h("p", { role: "navigation", ariaLabel: "Folders" }, links);
+}
+
+/** Return a function that draws one page of a folder. It fetches a value again only if its version has changed. */
+export function folderListing(prefix, after) {
+  const previews = new Map();
+  const draw = async (consistency) => {
+    const { keys, next } = await fetchPage(prefix, after, consistency);
+    await updatePreviews(previews, keys, consistency);
+    const rows = keys.map((item) => itemRow(item, folderOf(prefix), previews.get(item.key)));
+    return [
+      rows.length ? table(["Name", "Value", "Size", "Expires"], rows, "keys") : p(next ? "" : "No keys found."),
+      row(after && link("keys", { prefix }, "First page"), next && link("keys", { prefix, after: next }, "Next page")),
+    ];
+  };
+  return () =>
+    draw("strong").catch(async (problem) => {
+      if (problem.status < 503) throw problem;
+      const explanation = note("A strong read failed, so the list was read with weak consistency.");
+      return [card("warn", "This list may be out of date", explanation), await draw("weak")];
+    });
+}
+
+async function fetchPage(prefix, after, consistency) {
+  let page = { keys: [], next: after };
+  // A page can be empty if all of its keys were deleted recently.
+  for (let pages = 0; pages < EMPTY_PAGES_MAX && !page.keys.length && "next" in page; pages++) {
+    page = await get("/v1/kv", { prefix, after: page.next, delimiter: "/", limit: PAGE_SIZE, consistency, timeout });
+  }
+  return page;
+}
+
+async function updatePreviews(previews, items, consistency) {
+  const listed = new Map(items.map(({ key, version }) => [key, version]));
+  for (const [key, { version }] of previews) if (listed.get(key) !== version) previews.delete(key);
+  const wanted = items.filter((item) => !item.is_prefix && item.size <= PREVIEW_BYTES_MAX && !previews.has(item.key));
+  const entries = wanted.length ? await readKeys(wanted.map(({ key }) => key), consistency) : [];
+  for (const { key, version, bytes } of entries.filter(Boolean)) previews.set(key, { version, text: textOf(bytes) });
+}
+
+function itemRow(item, folder, preview) {
+  const name = literal(item.key.slice(folder.length) || item.key);
+  if (item.is_prefix) return [link("keys", { prefix: item.key }, h("b", {}, name)), quiet("folder"), null, null];
+  return [link("key", { key: item.key }, name), previewCell(item, preview), size(item.size), expiry(item.expires_in)];
+}
+
+function previewCell(item, preview) {
+  if (!preview) return quiet(item.size > PREVIEW_BYTES_MAX ? "large value" : "just changed");
+  if (!preview.text) return quiet(preview.text === null ? "binary" : "empty");
+  const characters = [...preview.text.replace(/\s+/g, " ")];
+  const ellipsis = characters.length > PREVIEW_CHARACTERS ? "…" : "";
+  return literal(characters.slice(0, PREVIEW_CHARACTERS).join("") + ellipsis);
+}
+
+const quiet = (text) => h("span", { className: "quiet" }, text);
