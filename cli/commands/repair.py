@@ -12,7 +12,7 @@ from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options, option
-from kvstore.cli.common.output import note, show_fields
+from kvstore.cli.common.output import note, show_fields, wants_json
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError, NotAllowed
@@ -43,7 +43,7 @@ def repair_command(options: CliOptions, *, partition: int | None) -> int:
     with ProgressDisplay("repair", "partitions") as progress:
         reports = with_nodes(options, lambda nodes: _repair(nodes, partition, progress))
     summary = _summarise(reports)
-    show_fields(summary, options.output)
+    show_fields(summary if wants_json(options.output) else _with_lists_as_text(summary), options.output)
     for name in summary["unreachable"]:
         note(f"repair: {name} is unreachable; it will be repaired automatically when it is back")
     return ExitCode.NOT_APPLIED if any(map(summary.get, ("left", "unreachable", "failed"))) else ExitCode.DONE
@@ -83,4 +83,11 @@ def _summarise(reports: Sequence[PartitionReport]) -> dict[str, Any]:
         **{name: sum(report[name] for report in repaired) for name in counters},
         "unreachable": sorted({name for report in repaired for name in report["unreachable"]}),
         "differing_partitions": [report["partition"] for report in repaired if report["differed"]],
+    }
+
+
+def _with_lists_as_text(summary: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        name: (", ".join(map(str, value)) or "none") if isinstance(value, list) else value
+        for name, value in summary.items()
     }

@@ -19,6 +19,7 @@ COLUMNS_MIN = 4
 """A table keeps at least this many columns, however narrow the terminal is."""
 _TRAFFIC_COLUMNS = ("req/s", "errors", "p50", "p99")
 _MEMBER_COLUMNS = ("node", "state", *_TRAFFIC_COLUMNS, "commit", "link", "lag", "cpu", "free")
+_LEGEND = "commit: disk write; link: round trip to the nearest peer; lag: event loop delay"
 _NO_STATS_REASONS: Mapping[StatsStatus, str] = {
     "down": "is down or unreachable",
     "older": "runs an older version, which reports no statistics",
@@ -41,6 +42,8 @@ def render_report(report: StatsReport, width: int) -> Text:
         *_table([_MEMBER_COLUMNS, *(_member_row(member, member.name in slow) for member in report.members)], width),
         Text(),
         *_request_table(report.members, width),
+        Text(),
+        *(Text(line, "dim") for line in wrap(_LEGEND, width)),
     ]
     return Text("\n").join(lines)
 
