@@ -22,8 +22,9 @@ from kvstore.storage.record import Record
 def lock_lost_error() -> errors.LockLost:
     """Return the error for an attempt to renew or release a lock with a lock token that does not hold the lock."""
     return errors.LockLost(
-        "Lock lost: this token does not hold the lock. The lock was released, was taken over after its lease expired, "
-        "or never had this token. Nothing was changed. Stop the work that the lock protects, and acquire it again."
+        "Lock lost: this token does not hold the lock. The lock was released, was broken by an operator, was taken "
+        "over after its lease expired, or never had this token. Nothing was changed. "
+        "Stop the work that the lock protects, and acquire it again."
     )
 
 

@@ -70,9 +70,9 @@ LOCK_MESSAGES = LeaseMessages(
 ELECTION_MESSAGES = LeaseMessages(
     held=_election_held,
     lost=(
-        "Leadership lost: this token does not belong to the current leader. The leader resigned, was replaced after "
-        "its lease expired, or never had this token. Nothing was changed. Stop acting as the leader, and campaign "
-        "again."
+        "Leadership lost: this token does not belong to the current leader. The leader resigned, was removed by an "
+        "operator, was replaced after its lease expired, or never had this token. Nothing was changed. Stop acting as "
+        "the leader, and campaign again."
     ),
     not_held="No leader: the election has no leader at the moment.",
     grant_unknown=(
