@@ -155,6 +155,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       put --file, get --file, list --file
       delete --prefix, delete --all
       lock break --fence
+      import --format, import --encoding, import --exclude, export --format
+      import --dry-run, import --skip-invalid, import --allow-empty
       trace --write
       restore --accept-partial
       cluster recover --accept-data-loss
