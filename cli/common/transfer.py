@@ -11,6 +11,7 @@ value again. Both compare each value byte for byte with its file.
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -148,9 +149,7 @@ def run_transfer(
         raise CommandFailed(message, ExitCode.INTERRUPTED) from None
     except KvstoreError as error:
         if describe_state is not None:
-            # The error's own statement about the data refers only to the last request.
-            cause = describe_error(error).replace(" Nothing was written.", "").rstrip(".")
-            cause = "; ".join(filter(None, (cause, advice_for(error))))
+            cause = "; ".join(filter(None, (without_outcome(describe_error(error)), advice_for(error))))
             raise CommandFailed(f"{command_name} failed: {cause}. {describe_state()}", exit_code_of(error)) from error
         if not isinstance(error, NoNodeReachable | Unavailable | OutcomeUnknown | ReadFailed):
             raise
@@ -158,6 +157,11 @@ def run_transfer(
         after = f" after {give_up_after:g} s" if time.monotonic() - started_s > give_up_after / 4 else ""
         message = f"gave up{after}: {describe_error(error).rstrip('.')}. Run the same command again to resume."
         raise CommandFailed(message, exit_code_of(error)) from error
+
+
+def without_outcome(message: str) -> str:
+    """Remove "Nothing was written." from the message of one request, because earlier requests may have written."""
+    return re.sub(r" Nothing was \w+\.", "", message).rstrip(".")
 
 
 @contextmanager

@@ -76,6 +76,7 @@ async def _write_keys(
         entries = await pager.next_page()
         lines = [_line_for(entry, prefix) for entry in entries]  # A slow reader must not delay the expiry times.
         file.writelines(lines)
+        file.flush()
         count += len(lines)
         progress.show(f"export: {count:,} keys written", count, count if pager.is_over else None)
     return count

@@ -17,6 +17,7 @@ from kvstore.cli.commands.import_.formats.text_source import TextSource
 from kvstore.cli.common.errors import ExitCode, exit_code_of
 from kvstore.cli.common.output import escape_unprintable
 from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.transfer import without_outcome
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown
 from kvstore.values import Put
@@ -88,8 +89,8 @@ class Loader:
         """Return sentences that say which records are in the store, for the message of an import that has stopped."""
         count = "1 record was" if self.stored == 1 else f"{self.stored:,} records were"
         if self._in_flight:
-            first = self._in_flight[0][2]
-            return f"{count} written. From {first} on, only some of the records may have been written."
+            doubt = f"From {self._in_flight[0][2]} on, some of the records may have been written."
+            return f"{count} written for certain. {doubt}" if self.stored else doubt
         return f"{count} already written before that point." if self.stored else "Nothing was written."
 
     def _read_batch(self) -> _Batch:
@@ -171,7 +172,7 @@ class Loader:
             except BadRequest as error:
                 if exit_code_of(error) is not ExitCode.USAGE:
                     raise
-                reason = error.detail.replace(" Nothing was written.", "").rstrip(".")
+                reason = without_outcome(error.detail)
                 cause = f"the store rejected the key {record.key!r:.80} with {len(record.value):,} bytes: {reason}"
                 self._reject(InvalidInput(record.position, cause), progress)
 

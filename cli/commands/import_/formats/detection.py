@@ -55,6 +55,8 @@ def detect_format(source: TextSource, name: str) -> str:
             return file_format
     lines = io.StringIO(source.head, newline="").readlines()
     number, first = next(((n, line) for n, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#")), (1, ""))
+    if not source.head.strip():
+        return "jsonl"
     if not first or (ASSIGNMENT.match(first) and not re.fullmatch(r"(?i)sep=.\s*", first)):
         return "env"
     if find_header(lines) is not None:
