@@ -23,6 +23,7 @@ lint: $(VENV)/.develops
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	$(BIN)/mypy examples tests/contracts/result_types.py
 	$(BIN)/lint-imports
 
 # Builds the images and runs the containers with each installed version of Compose. The tests are skipped if no

@@ -5,6 +5,7 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from typing import Any, Unpack, overload
 
@@ -13,6 +14,8 @@ from msgspec import UNSET, UnsetType
 from kvstore.backends.arguments import (
     normalize_comparison,
     normalize_operation,
+    optional,
+    to_seconds,
 )
 from kvstore.client.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.overloads import TxnOptions
@@ -37,6 +40,9 @@ from kvstore.values import (
     Value,
     Written,
 )
+
+EXPIRY_TOLERANCE_S = 1.0
+"""Two expiry times count as equal if they are this close, because etcd rounds a TTL to whole seconds."""
 
 
 class AsyncAtomicOperations(ClientBase):
@@ -194,15 +200,16 @@ class AsyncAtomicOperations(ClientBase):
     async def get_and_touch(
         self, key: str, ttl: Duration | None, *, fence: Fence | Fencing | None = None, timeout: Duration | None = None
     ) -> Value | None:
-        """Atomically read a key and set its TTL, for example to extend a login session on each use.
+        """Read a key and set its TTL, for example to extend a login session on each use.
 
+        The returned value is the one that has the new TTL, even if other clients write the key at the same time.
         `get_and_touch()` gives the key a new version, and always uses the strong consistency level.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             ttl: The key's new time to live, from 0.1 seconds to ten years. With `ttl=None`, the key never expires.
             fence: The fencing token to send, as for `touch()`.
-            timeout: The time limit, as for `touch()`.
+            timeout: The time limit of the write, and of the read that follows it, as for `touch()`.
 
         Returns:
             The value with its new version and expiry, or None if the key does not exist.
@@ -210,10 +217,19 @@ class AsyncAtomicOperations(ClientBase):
         Raises:
             KvstoreError: The call failed, as for `touch()`. It is safe to call `get_and_touch()` again.
         """
-        try:
-            found: Value = (await self.txn([Touch(key, ttl, fence=fence), Get(key, fence)], timeout=timeout))[1]
-        except NotFound:
+        # Concurrent transactions on one key conflict, whereas concurrent touches share a round. A transaction is
+        # therefore used only if the read shows that another client has changed the expiry after the touch.
+        ttl_s = optional(to_seconds, "ttl", ttl)
+        began_s = time.monotonic()
+        if not await self.touch(key, ttl_s, fence=fence, timeout=timeout):
             return None
+        options = self._call_options("strong", timeout)
+        found = await (await self._open_store()).read(normalize_operation(Get(key, fence)), options)
+        if found is not None and not _has_ttl(found, ttl_s, time.monotonic() - began_s):
+            try:
+                found = (await self.txn([Touch(key, ttl_s, fence=fence), Get(key, fence)], timeout=timeout))[1]
+            except NotFound:
+                return None
         return found
 
     async def getset(
@@ -346,3 +362,10 @@ class AsyncAtomicOperations(ClientBase):
             return await (await self._open_store()).edit(normalized, options)
         except Exists as error:
             raise exists_as_version_mismatch(operation, error) from None
+
+
+def _has_ttl(found: Value, ttl_s: float | None, elapsed_s: float) -> bool:
+    """Return True if a value's expiry fits a TTL that was set at most `elapsed_s` ago."""
+    if ttl_s is None or found.expires_in is None:
+        return ttl_s == found.expires_in
+    return -EXPIRY_TOLERANCE_S <= ttl_s - found.expires_in <= elapsed_s + EXPIRY_TOLERANCE_S

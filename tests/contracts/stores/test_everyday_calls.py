@@ -123,3 +123,21 @@ def test_get_and_touch_returns_the_value_with_its_new_expiry_and_version(db: Cli
     assert (found.version, found.content_type) == (db.get(key).version, "application/json")
     assert found.expires_in > 7000
     assert db.get_and_touch(key, None).expires_in is db.get(key).expires_in is None
+
+
+async def test_get_and_touch_extends_a_value_that_is_written_during_the_call(
+    client: AsyncClient, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    touch = client.touch
+
+    async def touch_and_overwrite(*arguments, **options) -> bool:
+        is_touched = await touch(*arguments, **options)
+        await client.put(key, "new")
+        return is_touched
+
+    await client.put(key, "old")
+    monkeypatch.setattr(client, "touch", touch_and_overwrite)
+    found = await client.get_and_touch(key, "1h")
+    stored = await client.get(key)
+    assert (found.text, found.version) == ("new", stored.version)
+    assert stored.expires_in > 3000
