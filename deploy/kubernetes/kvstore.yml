@@ -102,6 +102,8 @@ spec:
             - {name: KVSTORE_PEER, value: "$(KVSTORE_NAME).$(DOMAIN):7101"}
             - {name: KVSTORE_PEER_LISTEN, value: "0.0.0.0:7101"}
             - {name: KVSTORE_HTTP, value: "0.0.0.0:7001"}
+            # Clients learn this address from the cluster. It must be a name that the certificate covers.
+            - {name: KVSTORE_HTTP_ADVERTISE, value: "$(KVSTORE_NAME).$(DOMAIN):7001"}
             # The node creates this subdirectory, so it owns the directory and can make it private.
             - {name: KVSTORE_DATA, value: /data/node}
             - {name: KVSTORE_TLS_CERT, value: /etc/kvstore/tls/tls.crt}

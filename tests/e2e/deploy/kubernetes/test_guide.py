@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from kvstore.server.config.environment import unknown_variables
+from kvstore.server.config.node_config import load_config
 from tests.e2e.deploy.kubernetes.pods import Namespace, Pod, local_environment
 from tests.e2e.deploy.production_guide import Shell
 from tests.support.cluster_harness import wait_until
@@ -71,6 +73,11 @@ class Reader:
             response = connection.getresponse()
             return response.status, response.read()
 
+    def members(self) -> dict[str, str]:
+        """Return the HTTP address that each member advertises, by the member's name."""
+        cluster = json.loads(self.get("kvstore-0", "/v1/cluster", "root.token")[1])
+        return {member["name"]: member["http"] for member in cluster["members"]}
+
     def serves_current_certificate(self, pod: str) -> bool:
         """Return whether the pod presents the certificate that was issued last."""
         with self.connect(pod) as connection:
@@ -111,6 +118,8 @@ def test_guide_starts_restarts_grows_repairs_and_shrinks_a_cluster(reader: Reade
 
     add_node(reader)
     assert reader.get("kvstore-3", greeting) == (200, b"hello")
+    assert reader.members()["kvstore-3"] == "kvstore-3.kvstore-nodes.kvstore.svc:7001"
+    check_settings_without_loopback(reader.pod("kvstore-3"))
 
     reader.follow("Renew the certificate")
     reader.follow("Replace a lost volume")
@@ -119,8 +128,7 @@ def test_guide_starts_restarts_grows_repairs_and_shrinks_a_cluster(reader: Reade
     wait_until(lambda: reader.serves_current_certificate("kvstore-0"), "a running node to load the new certificate")
 
     reader.follow("Remove a node")
-    members = json.loads(reader.get("kvstore-0", "/v1/cluster", "root.token")[1])["members"]
-    assert [member["name"] for member in members] == ["kvstore-0", "kvstore-1", "kvstore-2"]
+    assert list(reader.members()) == ["kvstore-0", "kvstore-1", "kvstore-2"]
     assert reader.get("kvstore-1", greeting) == (200, b"hello")
 
     assert not reader.remaining
@@ -137,3 +145,12 @@ def add_node(reader: Reader) -> None:
     wait_until(lambda: pod.passes("startupProbe") and pod.passes("livenessProbe"), "the new pod to start")
     assert not pod.passes("readinessProbe")
     reader.shell(commands[admission:])
+
+
+def check_settings_without_loopback(pod: Pod) -> None:
+    """Check the settings with the manifest's listen addresses, because a node's rules are less strict on loopback."""
+    environment = {name: value.replace(pod.ip, "0.0.0.0") for name, value in pod.environment().items()}
+    config = load_config({"join": environment["PEER_0"]}, environment)
+
+    assert config.http.is_wildcard
+    assert not unknown_variables(environment)
