@@ -27,6 +27,12 @@ from tests.support.repository import ROOT
 GUIDE = (ROOT / "docs/guides/kubernetes.md").read_text("utf-8")
 SECTIONS = {section.partition("\n")[0]: section for section in GUIDE.split("\n## ")}
 SERVICE = "kvstore.kvstore.svc"
+APPLICATION = """
+import kvstore
+
+with kvstore.connect() as client:
+    client.put("app/greeting", "hello")
+"""
 
 
 def blocks(heading: str, language: str = "sh") -> list[str]:
@@ -106,7 +112,7 @@ def test_guide_starts_restarts_grows_repairs_and_shrinks_a_cluster(reader: Reade
     reader.follow("Create the secrets")
     reader.follow("Start the cluster")
     reader.follow("Connect an application")
-    reader.in_application(sys.executable, "-P", "-c", "import kvstore; kvstore.connect().put('app/greeting', 'hello')")
+    reader.in_application(sys.executable, "-P", "-c", APPLICATION)
     assert reader.get("kvstore-0", greeting) == (200, b"hello")
     assert reader.get("kvstore-0", greeting, token_file=None)[0] == 401
     assert reader.get("kvstore-0", "/v1/kv/other")[0] == 403
