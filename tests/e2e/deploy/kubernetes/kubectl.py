@@ -59,7 +59,7 @@ def wait_for_rollout(namespace: Namespace, stateful_set: str) -> None:
         while not all(map(pod.passes, PROBES)):
             if not pod.is_running() or time.monotonic() > deadline:
                 sys.exit(f"{pod.name} did not become ready:\n{pod.log.read_text()}")
-            time.sleep(0.05)
+            time.sleep(0.1)
 
 
 def delete_claim(namespace: Namespace, name: str) -> None:
