@@ -101,6 +101,7 @@ function valueField(stored) {
     editable = editableForm(bytes);
     area.value = editable.text;
     hint.textContent = editable.hint;
+    area.readOnly = Boolean(editable.isReadOnly);
     indent.hidden = Boolean(editable.isHex);
   };
   file.onchange = async () => {

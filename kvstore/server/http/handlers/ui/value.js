@@ -4,6 +4,10 @@ import { h, note } from "./dom.js";
 import { hexDump, size } from "./format.js";
 
 const DUMPED_BYTES_MAX = 1_024;
+/** A browser needs many seconds to lay out megabytes of text, so only this much is shown. */
+const SHOWN_CHARACTERS_MAX = 200_000;
+/** Larger binary values are too slow to edit as hexadecimal. They can only be replaced with a file. */
+const HEX_EDITED_BYTES_MAX = 32 << 10;
 /** Deeper JSON is not indented further, because the indentation would grow with the square of the depth. */
 const INDENT_LEVELS_MAX = 20;
 /** A text area turns a carriage return into a line feed, so the editor shows this symbol in its place. */
@@ -16,7 +20,11 @@ const encode = (text) => new TextEncoder().encode(text);
 export const bytesOf = ({ value = "", value_base64: base64 }) =>
   base64 ? Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0)) : encode(value);
 
-export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+export function toBase64(bytes) {
+  let binary = "";
+  for (let at = 0; at < bytes.length; at += 8_192) binary += String.fromCharCode(...bytes.subarray(at, at + 8_192));
+  return btoa(binary);
+}
 
 /** Return the bytes as text, or null if they are not UTF-8 or contain control characters. */
 export function textOf(bytes) {
@@ -61,7 +69,8 @@ export function valueView(bytes, totalBytes = bytes.length) {
   const shown = text === null ? bytes.subarray(0, DUMPED_BYTES_MAX) : bytes;
   const formatted = text === null ? hexDump(shown) : isJsonDocument(text) ? formatJson(text) : text;
   return [
-    h("pre", { tabIndex: 0 }, formatted),
+    h("pre", { tabIndex: 0 }, formatted.slice(0, SHOWN_CHARACTERS_MAX)),
+    formatted.length > SHOWN_CHARACTERS_MAX && note("Showing only the start. Download the value to see all of it."),
     text === null && note("Binary, shown as hexadecimal."),
     text !== null && formatted !== text && note("JSON, indented for display."),
     shown.length < totalBytes && note(`Showing the first ${size(shown.length)} of ${size(totalBytes)}.`),
@@ -79,6 +88,10 @@ export function editableForm(bytes) {
   if (text !== null && !text.includes(CR_SYMBOL)) {
     const toBytes = (edited) => encode(edited.replaceAll(CR_SYMBOL, "\r"));
     return { text: text.replaceAll("\r", CR_SYMBOL), toBytes, hint: `${CR_SYMBOL} stands for a carriage return.` };
+  }
+  if (bytes.length > HEX_EDITED_BYTES_MAX) {
+    const hint = `Binary, ${size(bytes.length)}: too large to edit here. Load a file to replace it.`;
+    return { text: "", toBytes: () => bytes, hint, isHex: true, isReadOnly: true };
   }
   return { text: hexDump(bytes), toBytes: parseHex, hint: "Binary, edited as hexadecimal.", isHex: true };
 }
