@@ -143,7 +143,7 @@ function conflictCard(entry, current, retry) {
   if (!current) return alertCard("Conflict: the key was deleted or has expired", p(kept), button("Create it", retry));
   return alertCard(
     entry ? "Conflict: the key was changed after you opened it" : "Conflict: the key already exists",
-    p(kept, ` The stored value (${current.content_type}, expires ${expiry(current.expires_in)}) is:`),
+    p(kept, ` The stored value (type: ${current.content_type}, expires: ${expiry(current.expires_in)}) is:`),
     valueView(current.bytes),
     row(button("Overwrite with my changes", retry)),
   );
