@@ -67,6 +67,8 @@ def export_command(options: CliOptions, /, *, path: str, file_format: str | None
 
     Exits with code 1 if some keys could not be written.
     """
+    if path in ("/dev/stdout", "/dev/fd/1"):  # If the shell appends the output to a file, that file must be kept.
+        path = "-"
     is_directory = path != "-" and (os.path.isdir(path) or path.endswith(("/", os.sep)))
     if file_format is None and not is_directory and (path == "-" or path.lower().endswith(SUFFIXES)):
         file_format = "jsonl"
@@ -75,7 +77,7 @@ def export_command(options: CliOptions, /, *, path: str, file_format: str | None
             raise click.UsageError(f"{path!r} is a directory, but --format jsonl writes one file.")
         return export_json_lines(path, options, settings)
     if os.path.exists(path) and not os.path.isdir(path):
-        raise click.UsageError(f"Directory {path!r} is a file. To replace it with JSON Lines, pass --format jsonl.")
+        raise click.UsageError(f"{path!r} is a file, not a directory. To write JSON Lines to it, pass --format jsonl.")
     if file_format is None and not is_directory and path.lower().endswith(OTHER_FILE_SUFFIXES):
         note(f"export: warning: {path!r} will be a directory; for one file, use a name that ends in .jsonl")
     return _export_directory(Path(path), options, settings)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import os
-import sys
 from typing import TYPE_CHECKING, Any
 
 from kvstore.cli.commands.import_.formats.detection import detect_format, read_records
@@ -59,12 +58,10 @@ def import_single_file(
 
 
 def _open(path: str) -> io.FileIO:
-    if path == "-":
-        if sys.stdin.isatty():
-            note("kvstore: reading from the terminal; to finish, press Ctrl-D at the start of a line")
-        return io.FileIO(0, closefd=False)
+    if path == "-" and os.isatty(0):
+        note("kvstore: reading from the terminal; to finish, press Ctrl-D at the start of a line")
     try:
-        return io.FileIO(path)
+        return io.FileIO(0, closefd=False) if path == "-" else io.FileIO(path)
     except OSError as error:
         raise CommandFailed(f"Cannot read {path!r}: {error.strerror}. Nothing was written.", ExitCode.USAGE) from error
 

@@ -97,6 +97,16 @@ def test_signal_ends_an_import_that_waits_for_its_pipe(cli: Cli) -> None:
             run.kill()
 
 
+def test_export_to_dev_stdout_appends_to_a_redirected_file(cli: Cli, store: Path, tmp_path: Path) -> None:
+    with kvstore.open(store) as db:
+        db.put("a", "1")
+    target = tmp_path / "all.jsonl"
+    target.write_text("old\n")
+    with target.open("ab") as output:
+        subprocess.run(kvstore_command("export", "/dev/stdout"), env=cli.environment(), stdout=output, check=True)
+    assert target.read_text().startswith('old\n{"key": "a", "value": "1"')
+
+
 def test_failed_export_keeps_the_old_file(tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     target = tmp_path / "out" / "keys.jsonl"

@@ -53,15 +53,26 @@ def detect_format(source: TextSource, name: str) -> str:
     for file_format, pattern in _FORMAT_BY_NAME.items():
         if re.search(pattern, name.lower().removesuffix(".gz")):
             return file_format
+    return _text_format(source) if source.head.strip() else "jsonl"
+
+
+def _text_format(source: TextSource) -> str:
+    """Tell CSV and `.env` apart by their first lines."""
     lines = io.StringIO(source.head, newline="").readlines()
     number, first = next(((n, line) for n, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#")), (1, ""))
-    if not source.head.strip():
-        return "jsonl"
+    header = find_header(lines)
     if not first or (ASSIGNMENT.match(first) and not re.fullmatch(r"(?i)sep=.\s*", first)):
-        return "env"
-    if find_header(lines) is not None:
+        if header is None or re.search("[=#]", lines[header.line - 1]):
+            return "env"
+        cause = f"this may be a variable or a title above the header in line {header.line}; pass --format env or csv"
+        raise InvalidInput(Position(number), cause)
+    if header is not None:
         return "csv"
     source.check_decoded(Position(number), first)
+    if first.split()[:3] == ["key", "version", "size"]:
+        raise InvalidInput(
+            Position(number), "a table does not show values exactly; run `kvstore list --values -o json`"
+        )
     raise InvalidInput(
         Position(number),
         'the format is unknown, because the file does not start with JSON, a CSV header with the columns "key" and '
@@ -70,27 +81,36 @@ def detect_format(source: TextSource, name: str) -> str:
 
 
 def _json_format(source: TextSource) -> str:
-    """Tell the JSON formats apart by the fields of the first object, which may end after the first chunk."""
-    scanner = JsonScanner(source, iter([source.head]))
-    is_array = scanner.peek() == "["
-    fields: dict[str, object] = {}
-    with suppress(InvalidInput):  # The reader reports a syntax error with its position.
-        if is_array and next(scanner.elements(), None) is None:
-            return "jsonl"
-        for name in scanner.members():
-            fields[name] = ""  # This stands for a value that is cut off, and counts as possible base64.
-            if not is_array and name in ("kvs", "keys") and "key" not in fields:
-                break
-            fields[name] = scanner.value()[0]
+    """Tell the JSON formats apart by the fields of the objects in the first chunk."""
+    is_array = source.head.lstrip().startswith("[")
+    objects = _first_objects(source, is_array=is_array)
+    if not objects:
+        return "jsonl"
+    position, fields = objects[0]
     if not is_array and "key" not in fields:
         return next((_FORMAT_BY_FIELD[name] for name in fields if name in _FORMAT_BY_FIELD), "jsonl")
-    if is_array and "flags" in fields:
+    if is_array and re.fullmatch(r"\d*", str(fields.get("flags"))):
         return "consul"
     may_be_foreign = {"flags", "mod_revision"} & fields.keys() or (is_array and fields.keys() <= {"key", "value"})
-    if may_be_foreign and is_base64(fields.get("value")):
+    values = [other["value"] for _, other in objects if other.get("value") is not None]
+    if may_be_foreign and values and all(map(is_base64, values)):
         raise InvalidInput(
-            scanner.position,
+            position,
             "the values may be text or base64; pass --format jsonl if they are text, pass --format consul if they are "
             "base64, or import the unchanged output of etcdctl",
         )
     return "jsonl"
+
+
+def _first_objects(source: TextSource, *, is_array: bool) -> list[tuple[Position, dict[str, object]]]:
+    """Return the position and the fields of each object that starts in the first chunk. The last may be incomplete."""
+    scanner = JsonScanner(source, iter([source.head]))
+    objects: list[tuple[Position, dict[str, object]]] = []
+    with suppress(InvalidInput):  # The reader reports a syntax error with its position.
+        for _ in scanner.elements() if is_array else iter(scanner.peek, ""):
+            fields: dict[str, object] = {}
+            objects.append((scanner.position, fields))
+            for name in scanner.members():
+                fields[name] = ""  # This stands for a value that is cut off, and counts as possible base64.
+                fields[name] = scanner.value()[0]
+    return objects

@@ -13,11 +13,24 @@ from kvstore.cli.commands.import_.formats.text_source import TextSource
 ASSIGNMENT = re.compile(r"""\s*(?:(?i:export)\s+)?([^\s=#'"]+)\s*=(.*)""", re.DOTALL)
 """Matches a line that sets a variable. The groups are the name and everything after the equals sign."""
 
-_UP_TO_QUOTE = {'"': re.compile(r'(?:[^"\\]++|\\.)*+(?=")', re.DOTALL), "'": re.compile(r"[^']*+(?=')")}
-"""Matches the text before a closing quote. A backslash is an escape character only in double quotes."""
+_UP_TO_QUOTE = {
+    '"': re.compile(r'(?:[^"\\]++|\\.)*+(?=")', re.DOTALL),
+    "'": re.compile(r"(?:\\'(?!\s*$|\s+#)|[^'])*+(?=')"),
+}
+"""Matches the text before a closing quote. In single quotes, a backslash escapes only a quote within a line."""
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$"}
 _VARIABLE = re.compile(r"(?<!\\)\$[{(A-Za-z_]")
-_TYPOGRAPHIC_QUOTES = re.compile("[“„‘].*[”“’]")
+_WINDOWS_PATH = re.compile(r"[A-Za-z]:\\[^\\]|\\\\\w[\w.-]*\\[^\\]")
+_SECOND_COMMAND = re.compile(r"\s[A-Za-z_]\w*=|;$")
+"""Matches the text at which a shell would end the value in an `export` line, although dotenv libraries would not."""
+_CONTINUED_VALUE = re.compile("`[^`]*|-----BEGIN [A-Z0-9 ]+-----")
+"""Matches the first line of an unquoted value whose further lines could be mistaken for variables."""
+_AMBIGUOUS_VALUES = {
+    r"[“„‘].*[”“’]": 'the value is in typographic quotes; replace them with ", or put " around them to keep them',
+    r"`.*": "the value starts with a backtick, which may be a quote or a command; put ' or \" around the value",
+    r".* \\": "the line ends in a backslash, which is ambiguous; put quotes around the value",
+}
+"""The error message for each pattern of an unquoted value that programs read in different ways."""
 
 
 def read_env(source: TextSource) -> Records:
@@ -32,10 +45,14 @@ def read_env(source: TextSource) -> Records:
             if (assignment := ASSIGNMENT.fullmatch(text)) is None:
                 raise ValueError("the line is not of the form NAME=value; start it with # if it is a comment")
             name, rest = assignment.groups()
+            if name.startswith((";", "//")) or name.endswith(("+", ":", "?")):
+                raise ValueError(f"{name!r:.40} is not a variable name; write NAME=value, or start a comment with #")
             if rest.lstrip().startswith(("'", '"')):
                 value = _quoted_value(rest.lstrip(), lines, position, source.warnings)
             else:
                 value = _unquoted_value(rest, position, source.warnings)
+                if assignment.start(1) > 0 and _SECOND_COMMAND.search(value):
+                    raise ValueError("a shell would end the value early; put quotes around it, or split the line")
             yield Record(position, name, value.encode())
         except ValueError as error:
             yield InvalidInput(position, error)
@@ -44,10 +61,13 @@ def read_env(source: TextSource) -> Records:
 def _unquoted_value(text: str, position: Position, warnings: Warnings) -> str:
     value, *comment = re.split(r"[ \t]#", text, maxsplit=1)
     value = value.strip(" \t")
-    if _TYPOGRAPHIC_QUOTES.fullmatch(value):
-        raise ValueError('the value is in typographic quotes; replace them with ", or put " around them to keep them')
-    if value.endswith(" \\"):
-        raise ValueError("the line ends in a backslash, which is ambiguous; put quotes around the value")
+    if _CONTINUED_VALUE.fullmatch(value):
+        raise InvalidInput(position, "the value continues in the next line; put ' or \" around all of its lines")
+    for pattern, message in _AMBIGUOUS_VALUES.items():
+        if re.fullmatch(pattern, value):
+            raise ValueError(message)
+    if value.endswith("\\"):
+        warnings.add(position, "the backslash at the end is part of the value, and does not continue the line")
     if comment:
         warnings.add(position, "the text from ' #' on is taken as a comment; put quotes around the value to keep it")
     _warn_of_variables(value, position, warnings)
@@ -75,9 +95,9 @@ def _quoted_value(text: str, lines: Iterator[tuple[int, str]], position: Positio
         )
     value = "\n".join([*parts, last[0]])
     if quote == "'":
-        return value
+        return value.replace("\\'", "'")
     _warn_of_variables(value, position, warnings)
-    if re.match(r"[A-Za-z]:\\[^\\]", value) and re.search(r"\\[nrt]", value):
+    if _WINDOWS_PATH.match(value) and re.search(r"\\[nrt]", value):
         raise ValueError(r"the value looks like a Windows path, but \n, \r and \t are escapes here; use single quotes")
     return re.sub(r"\\(.)", lambda escape: _ESCAPES.get(escape[1], escape[0]), value)
 

@@ -18,8 +18,10 @@ VALUE_FIELDS = ("value", "value_base64")
 """The fields that can hold a record's value."""
 EXPIRY_FIELDS = ("expires_at", "expires_in", "ttl")
 """The fields that can say when a record expires."""
-KNOWN_FIELDS = frozenset(("key", "content_type", *VALUE_FIELDS, *EXPIRY_FIELDS, "version", "size", "last_modified"))
-"""The fields that cause no warning. The last three are in the output of `list` and `get`, and the store sets them."""
+IMPORTED_FIELDS = frozenset(("key", "content_type", *VALUE_FIELDS, *EXPIRY_FIELDS))
+"""The fields that an import uses."""
+KNOWN_FIELDS = IMPORTED_FIELDS | {"version", "size", "last_modified"}
+"""The JSON fields that cause no warning. `list` and `get` print the additional ones, and the store sets them."""
 WARNINGS_MAX = 20
 """The most different warnings for one file. Without a limit, a file with ever new field names would fill the memory."""
 
@@ -99,7 +101,8 @@ def record_from_fields(position: Position, fields: Mapping[str, Any]) -> Record:
     """Convert the named fields of a JSON object or a CSV row to a record. Raise ValueError if they are invalid."""
     key = fields.get("key")
     if type(key) not in (str, int):
-        raise ValueError('the field "key" must be a string' if "key" in fields else 'the field "key" is missing')
+        problem = "must be a string" if "key" in fields else "is missing"
+        raise ValueError(f'the field "key" {problem}, as in {{"key": "colour", "value": "blue"}}')
     content_type = fields.get("content_type")
     if not isinstance(content_type, str | None):
         raise ValueError('the field "content_type" must be a string')
@@ -136,7 +139,7 @@ def _value(fields: Mapping[str, Any]) -> bytes:
 
 
 def _expiry(fields: Mapping[str, Any]) -> datetime | float | None:
-    names = [name for name in EXPIRY_FIELDS if fields.get(name) not in (None, "")]
+    names = [name for name in EXPIRY_FIELDS if fields.get(name) is not None and str(fields[name]).strip()]
     if not names:
         return None
     if len(names) > 1:

@@ -27,6 +27,20 @@ _ERROR_HANDLER = "kvstore-import"
 codecs.register_error(_ERROR_HANDLER, lambda error: (UNDECODABLE, getattr(error, "end", 0)))
 
 
+def _choose_encoding(start: bytes, requested: str | None) -> str:
+    """Return the encoding of a file that begins with `start`. A byte order mark takes precedence over `requested`."""
+    detected = json.detect_encoding(start)
+    if detected in ("utf-8-sig", "utf-16", "utf-32"):
+        return detected
+    # Without a byte order mark, json recognizes UTF-16 only by a Latin first character, so also check a line break.
+    if detected == "utf-8" and (newline := start.find(b"\n")) >= 0:
+        unit = start[newline - newline % 2 :][:2]
+        detected = {b"\n\0": "utf-16-le", b"\0\n": "utf-16-be"}.get(unit, detected)
+    if requested is None or detected.startswith(f"{codecs.lookup(requested).name}-"):  # "utf-16" needs a byte order.
+        return detected
+    return requested
+
+
 class _CountingReader:
     """A binary stream that counts its bytes, and can show its first bytes in advance even if it is a pipe."""
 
@@ -49,7 +63,7 @@ class TextSource:
     """The text of the file that an import reads. It can be read only once."""
 
     def __init__(self, file: io.FileIO, encoding: str | None) -> None:
-        """Read the start of the file. A byte order mark takes precedence over `encoding`."""
+        """Read the start of the file. If `encoding` is None, it is detected."""
         status = os.fstat(file.fileno())
         self.size = status.st_size if stat.S_ISREG(status.st_mode) else None
         """The size of the file in bytes, or None for a pipe."""
@@ -59,8 +73,7 @@ class TextSource:
         self._stream = gzip.GzipFile(fileobj=self._raw, mode="rb") if is_compressed else self._raw  # type: ignore[call-overload]
         self._newlines = 0
         start = self._read_bytes()
-        detected = json.detect_encoding(start)
-        self._encoding = detected if encoding is None or detected in ("utf-8-sig", "utf-16", "utf-32") else encoding
+        self._encoding = _choose_encoding(start, encoding)
         self._decoder = codecs.getincrementaldecoder(self._encoding)(_ERROR_HANDLER)
         self.head = self._decode(start).lstrip(BYTE_ORDER_MARK)
         """The first chunk of the text."""

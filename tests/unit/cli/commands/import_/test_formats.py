@@ -20,6 +20,10 @@ SAMPLES = {
     "spreadsheet": 'Settings;;\n;;\n"Value";"KEY";Owner\n"blü";a;me\n;;\n\n;b;\n',
     "tabs": "sep=\t\nkey\tvalue\na\tblü\nb\t",
     "padded": 'key , value\na   , "blü"\nb   , \n',
+    "wrapped": 'key,"Notes,\nold",value,"Owner\n(team), x"\na,,blü,\nb,,,\n',
+    "single quotes": "'key','value','ttl'\n'a','blü',' '\n'b','',''\n",
+    "markdown": "| key | value |\n|---|:---|\n| a | blü |\n| b | |\n",
+    "array": '[{"key": "a", "value": "blü"}, {"key": "b", "value": ""}]',
     "env": "# Settings\n\nexport a = 'blü' # colour\nb=\n",
     "etcd": '{"header":{"revision":2},"kvs":[{"key":"YQ==","value":"YmzDvA=="},{"key":"Yg=="}],"count":2}\n',
     "consul": '[\n{"key": "a", "flags": 0, "value": "YmzDvA=="},\n{"key": "b", "flags": 0, "value": ""}\n]\n',
@@ -53,9 +57,29 @@ def test_format_is_detected_in_every_encoding_and_with_every_line_ending(tmp_pat
     assert read(path, text.encode("cp1252"), encoding="windows-1252") == expected
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("requested", [None, "UTF-16"])
+def test_utf_16_needs_no_byte_order_mark(tmp_path: Path, encoding: str, requested: str | None) -> None:
+    assert read(tmp_path / "input", "设置\r\nkey,value\r\na,b".encode(encoding), encoding=requested) == [("a", "b")]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ('[{"key":"a","value":"8080"},{"key":"b","value":"x-y"}]', [("a", "8080"), ("b", "x-y")]),
+        ('[{"key":"a","value":"x-y","flags":"new"}]', [("a", "x-y")]),
+        ("a=1\nb=id,key,value\n", [("a", "1"), ("b", "id,key,value")]),
+    ],
+)
+def test_file_is_not_mistaken_for_a_similar_format(tmp_path: Path, text: str, expected: list[tuple[str, str]]) -> None:
+    assert read(tmp_path / "input", text) == expected
+
+
 @pytest.mark.parametrize(
     ("name", "text", "expected"),
     [
+        ("a.csv", 'key,value,"Notes , old"\na, 1 ,\n', [("a", " 1 ")]),
+        ("a.env", "a='it\\'s \\'#1'\nb='C:\\x\\' # it's\n", [("a", "it's '#1"), ("b", "C:\\x\\")]),
         ("a.csv", 'key,value\r\na,"1,\r\n""2"""\r\nb, 007 \r\n', [("a", '1,\r\n"2"'), ("b", " 007 ")]),
         ("a.env", 'a="1\r\n\\"2\\"\\n#"\nb=\'\\n$x\'\nc=x#y=z', [("a", '1\n"2"\n#'), ("b", "\\n$x"), ("c", "x#y=z")]),
         (
@@ -90,6 +114,14 @@ def test_values_are_exact_wherever_a_chunk_ends(
         ("a.csv", "key,value,ttl\na,1,0\n", "line 2", "never expires"),
         ("a.csv", "key;value;ttl\na;1;1.500\n", "line 2", "ambiguous"),
         ("a.jsonl", '// keys\n{"key":"a","value":"1"}', "line 1", "no comments"),
+        ("a.csv", 'key,value,"a\nb"\n,1,\n', "line 3", "key is empty"),
+        ("input", "Year=2030\nkey;value\n", "line 1", "--format env or csv"),
+        ("input", "key  version  size  value\n", "line 1", "-o json"),
+        ("a.env", "a=`date`\n", "line 1", "backtick"),
+        ("a.env", "export a=1 b=2\n", "line 1", "split the line"),
+        ("a.env", "a=-----BEGIN KEY-----\nYQ==\n", "line 1", "continues in the next line"),
+        ("a.env", ";a=1\n", "line 1", "not a variable name"),
+        ("a.env", 'a="\\\\host\\new"\n', "line 1", "Windows path"),
         ("a.env", "a=1\nb\n", "line 2", "NAME=value"),
         ("a.env", 'a="1\nb=2\n', "line 1", "no closing"),
         ("a.env", 'a="1\nb="2"\n', "line 1", "in line 2 is followed"),
@@ -124,6 +156,9 @@ def test_bad_or_ambiguous_input_is_rejected(
         ('{"key":"a","value":"1","expiry":3}', "'expiry' is ignored"),
         ("Title\nkey,value\n", "text above it is ignored"),
         ("key,value\na,1\nTotal,1\n", "spreadsheet's total"),
+        ("key,value\n# a, b\n", "looks like a comment"),
+        ("key,value,size\n", "'size' is ignored"),
+        ("a=1\\\n", "does not continue"),
         ("a=${HOME}\n", "not expanded"),
         ("a=1 #2\n", "taken as a comment"),
     ],
