@@ -31,6 +31,7 @@ GRACE_S = 5.0
 @click.command("watch", cls=DashArgumentCommand)
 @click.argument("prefix", default="")
 @click.argument("command", nargs=-1)
+@option("--exact", is_flag=True, help="Watch only the key that equals PREFIX.")
 @option("--values", is_flag=True, help="Include the values.")
 @option("--initial", is_flag=True, help="Start with a put event for every existing key.")
 @option("--after", metavar="ID", help="Resume after the event with this id.")
@@ -43,6 +44,7 @@ def watch_command(
     *,
     prefix: str,
     command: tuple[str, ...],
+    exact: bool,
     values: bool,
     initial: bool,
     after: str | None,
@@ -52,6 +54,7 @@ def watch_command(
 
     \b
       kvstore watch app/
+      kvstore watch app/config --exact    # one key
       kvstore watch app/ -- systemctl reload app
       kvstore watch '' -- ./log.sh    # all keys; PREFIX is required before COMMAND
 
@@ -62,6 +65,8 @@ def watch_command(
     The watch reconnects automatically. It reports on stderr when it disconnects, when it reconnects, and when it
     rereads all keys with the prefix because it may have missed changes.
     """
+    if exact and not prefix:
+        raise click.UsageError("--exact needs a key. The syntax is: kvstore watch KEY --exact")
     if command and shutil.which(command[0]) is None:
         raise click.UsageError(f"Command not found: {command[0]!r}. The syntax is: kvstore watch PREFIX -- COMMAND")
     if sys.argv[-2:] == ["--", prefix] and not command and shutil.which(prefix):
@@ -69,8 +74,14 @@ def watch_command(
 
     async def follow() -> None:
         async with AsyncClient(create_store(options)) as client:
-            with_values = values or bool(command)
-            watch = await client.watch(prefix, values=with_values, initial=initial, after=after, max_outage=max_outage)
+            watch = await client.watch(
+                "" if exact else prefix,
+                key=prefix if exact else None,
+                values=values or bool(command),
+                initial=initial,
+                after=after,
+                max_outage=max_outage,
+            )
             note(f"kvstore: watching {prefix!r}")
             async for event in watch:
                 if command:

@@ -143,6 +143,18 @@ def test_watch_command_prints_events_or_runs_a_program_for_each(cluster: Proxied
             mistaken.terminate()
 
 
+def test_watch_command_with_exact_ignores_longer_keys(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+    with Cli(cluster.endpoints).started("watch", "exact/a", "--exact") as watch:
+        try:
+            wait_for_stderr(watch, b"watching")
+            for key in ("exact/ab", "exact/a") * 2:
+                db.put(key, "")
+                if key == "exact/a":
+                    assert json.loads(watch.stdout.readline())["key"] == key
+        finally:
+            watch.terminate()
+
+
 @needs_chromium
 def test_example_page_shows_changes_under_a_prefix(cluster: ProxiedCluster, db: kvstore.Client, tmp_path: Path) -> None:
     page = (repository.ROOT / "examples/live.html").read_bytes()
