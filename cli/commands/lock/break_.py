@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from kvstore.backends.store import Store
-    from kvstore.cluster.model.locks.outcomes import HolderIdentity
+    from kvstore.cluster.model.locks.outcomes import BreakResult, HolderIdentity
 
 
 @click.command("break", cls=DashArgumentCommand)
@@ -48,11 +48,12 @@ def break_command(options: CliOptions, *, name: str, fences: tuple[int, ...]) ->
     shown_name = repr(escape_unprintable(name))
 
     async def send(store: Store) -> tuple[list[HolderIdentity], int]:
-        targets = _select(await _current_holders(store, name, options.timeout), fences, shown_name)
+        before = await _read_lock(store, name, options.timeout)
+        targets = _select(before.holders, fences, shown_name)
         pinned = [holder.fence for holder in targets]
         try:
             request = store.break_lock(name, pinned, timeout_s=options.timeout)
-            return targets, (await track_change(f"breaking the lock {shown_name}", request)).fence
+            after = await track_change(f"breaking the lock {shown_name}", request)
         except OutcomeUnknown as error:
             flags = " ".join(f"--fence {fence}" for fence in pinned)
             raise CommandFailed(
@@ -60,16 +61,20 @@ def break_command(options: CliOptions, *, name: str, fences: tuple[int, ...]) ->
                 f"removing the next holder, run the command with {flags}",
                 ExitCode.UNKNOWN,
             ) from error
+        if after.fence == before.fence:  # The holders left by themselves, so the fencing token was not raised.
+            _select(after.holders, pinned, shown_name)
+        # After a lost response, the retry finds the holders already removed, and so it reports none.
+        return list(after.broken or targets), after.fence
 
     broken, fence = with_store(options, send, read_only=True)  # A missing file has no locks, so it is not created.
     holders = to_builtins(broken) if wants_json(options.output) else _describe(broken)
     show_fields({"name": name, "broken": holders, "fence": fence}, options.output)
 
 
-async def _current_holders(store: Store, name: str, timeout_s: float | None) -> Sequence[HolderIdentity]:
-    """Return the holders of a lock. Unlike lock_info(), this needs only the `admin` permission."""
+async def _read_lock(store: Store, name: str, timeout_s: float | None) -> BreakResult:
+    """Return a lock's holders and fencing token. Unlike lock_info(), this needs only the `admin` permission."""
     try:
-        return (await store.break_lock(name, [], timeout_s=timeout_s)).holders
+        return await store.break_lock(name, [], timeout_s=timeout_s)
     except OutcomeUnknown as error:
         raise Unavailable("Timeout: the holders of the lock could not be read. Nothing was changed.") from error
 
