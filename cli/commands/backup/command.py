@@ -10,6 +10,7 @@ import click
 from kvstore.cli.common.backup_keys import encryption_key_option, load_encryption_key
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, NewPath, common_options, option
+from kvstore.cli.common.output import note
 
 DEFAULT_KEEP = 7
 """The default number of backups to keep in a directory, which is a week of daily backups."""
@@ -57,10 +58,10 @@ def backup_command(
     """
     from kvstore.cli.commands.backup import check, create_key, save  # noqa: PLC0415 - `--help` starts faster
 
-    if words[:1] == ("create-key",):
-        if len(words) != 2 or words[1] in ("", "-"):
-            raise click.UsageError("Give the name of one new file: `kvstore backup create-key FILE`.")
-        create_key.create_key(Path(words[1]).expanduser(), options.output)
+    if words == ("create-key",):
+        note("kvstore: using 'create-key' as the name of a backup; to create a key, use: backup create-key FILE")
+    elif words[:1] == ("create-key",):
+        create_key.create_key(_new_key_path(words[1:]), options.output)
         return
     key = load_encryption_key(encryption_key_file, options.credential_files)
     if since is not None and since != to:
@@ -84,3 +85,9 @@ def backup_command(
         raise click.UsageError(f"The directory {path.parent} does not exist; create it first.")
     else:
         save.save_to_file(options, path, since, key)
+
+
+def _new_key_path(arguments: tuple[str, ...]) -> Path:
+    if len(arguments) != 1 or arguments[0] in ("", "-"):
+        raise click.UsageError("Give the name of one new file: `kvstore backup create-key FILE`.")
+    return Path(arguments[0]).expanduser()

@@ -159,6 +159,13 @@ def is_backup(path: Path) -> bool:
         return file.read(len(MAGIC_PREFIX)) == MAGIC_PREFIX
 
 
+def _is_encrypted_backup(path: Path) -> bool:
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return file.read(len(ENCRYPTED_MAGIC)) == ENCRYPTED_MAGIC
+
+
 def _read_magic(path: Path) -> bytes:
     """Return the signature of a backup file. Raise CorruptBackup if this release does not know the signature."""
     if not is_backup(path):
@@ -202,10 +209,16 @@ class BackupWriter:
     def __init__(self, path: Path, header: BackupHeader, key: EncryptionKey | None = None) -> None:
         """Create the temporary file, which is encrypted if a key is given.
 
-        Raises BackupError if `path` exists and is neither a backup nor an empty file.
+        Raises BackupError if `path` exists and is neither a backup nor an empty file. Raises KeyMismatch if there is no
+        key and `path` is an encrypted backup, because a scheduled job may have lost its key setting.
         """
         if path.exists() and not is_backup(path) and (not path.is_file() or path.stat().st_size):
             raise BackupError(f"File exists: {path} is not a backup, so it was not replaced. Choose another name")
+        if key is None and _is_encrypted_backup(path):
+            raise KeyMismatch(
+                f"Missing encryption key: {path} is encrypted, so it was not replaced with an unencrypted backup. "
+                "Pass a key with --encryption-key-file, or choose another name"
+            )
         self._path = path.resolve()
         descriptor, name = _create_partial_file(self._path)
         self._partial = Path(name)
@@ -341,7 +354,8 @@ class Backup:
         if self._key and not cipher:
             raise KeyMismatch(
                 f"Not encrypted: an encryption key was given, but {self.path} is not encrypted. Nothing was written. "
-                "If you trust the file, read it without --encryption-key-file and KVSTORE_ENCRYPTION_KEY_FILE"
+                "If you trust the file, read it without --encryption-key-file and KVSTORE_ENCRYPTION_KEY_FILE. "
+                "To start taking encrypted backups, take a full backup without --since"
             )
         yield self._decode(header, None), header.end
         for frame in frames:

@@ -49,6 +49,7 @@ def test_encrypted_chain_is_restored_only_intact_and_with_its_key(source: Cli, t
     assert secret not in result.err
 
     assert source("backup", full, OPTION, key).json()["encrypted"] is True
+    assert_rejected(source("backup", full), "was not replaced")
     source("put", "second", "2")
     assert_rejected(source("backup", changes, "--since", full), "Missing encryption key")
     assert source("backup", changes, "--since", full, KVSTORE_ENCRYPTION_KEY_FILE=key).json()["keys"] == 1
@@ -64,6 +65,12 @@ def test_encrypted_chain_is_restored_only_intact_and_with_its_key(source: Cli, t
         Path(changes).write_bytes(intact)
         assert target("restore", changes, OPTION, key).code == 0
         assert [entry.key for entry in client.list()] == ["first", "second"]
+
+
+def test_create_key_alone_is_the_name_of_a_backup(source: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert source("backup", "create-key").code == 0
+    assert not Backup(tmp_path / "create-key").is_encrypted
 
 
 def test_rotation_keeps_backups_that_have_another_key(source: Cli, tmp_path: Path) -> None:

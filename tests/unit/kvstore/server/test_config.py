@@ -153,6 +153,11 @@ def test_variables_of_other_commands_do_not_prevent_a_start() -> None:
     environ = {"KVSTORE_ENDPOINTS": "x", "KVSTORE_TEST_CLOCK": "/f", "KVSTORE_CONFIG": "f", "KVSTORE_FENCE": "7",
                "KVSTORE_LOCK": "l", "KVSTORE_OUTPUT": "json", "KVSTORE_NODES": "3", "KVSTORE_BASE_PORT": "1",
                "KVSTORE_RESTART_AFTER": "5s", "KVSTORE_PORT_7001_TCP_ADDR": "10.0.0.1", "PATH": "/bin"}  # fmt: skip
+    environ |= {
+        "KVSTORE_ENCRYPTION_KEY_FILE": "k",
+        "KVSTORE_TO_ENCRYPTION_KEY_FILE": "k",
+        "KVSTORE_FOLLOW_MEMBERS": "1",
+    }
     assert load_config(VALID_FLAGS, environ | {"kvstore_data": "/the/flag/has/it"}).name == "n1"
     assert unknown_variables(environ | {"KVSTORE_MAX_VALUE_BYTES": "1"}) == [
         "KVSTORE_FENCE", "KVSTORE_LOCK", "KVSTORE_MAX_VALUE_BYTES", "KVSTORE_NODES", "KVSTORE_OUTPUT",
