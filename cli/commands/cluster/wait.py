@@ -6,6 +6,7 @@ The cluster carries out the change on its own. This module only polls, so interr
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from contextlib import suppress
 
@@ -33,6 +34,7 @@ Without this wait, the user's next command could still see the old state.
 BLOCKER_DELAY_S = 1.0
 """How long a membership change must be blocked before the reason is printed. Shorter waits are normal."""
 RESUME_ADVICE = "run `kvstore cluster progress` to follow it"
+_COUNT = re.compile(r" [0-9]+(?= )")
 
 
 async def wait_for_change(client: MembershipClient, change_number: int) -> ChangeProgress:
@@ -116,11 +118,15 @@ class _BlockerPrinter:
         self._first_seen_s: dict[str, float] = {}
 
     def update(self, reasons: tuple[str, ...]) -> None:
-        """Print each reason that has been in every report for BLOCKER_DELAY_S, however slowly the reports arrive."""
+        """Print each reason that has been in every report for BLOCKER_DELAY_S, however slowly the reports arrive.
+
+        A reason stays the same reason when a count in it changes, such as the number of pending writes.
+        """
         now_s = time.monotonic()
-        self._first_seen_s = {reason: self._first_seen_s.get(reason, now_s) for reason in reasons}
-        self._printed.intersection_update(reasons)
-        for reason, first_seen_s in self._first_seen_s.items():
-            if reason not in self._printed and now_s - first_seen_s >= BLOCKER_DELAY_S:
-                self._printed.add(reason)
-                self._display.print_line(f"Waiting for: {reason}")
+        by_kind = {_COUNT.sub("", reason): reason for reason in reasons}
+        self._first_seen_s = {kind: self._first_seen_s.get(kind, now_s) for kind in by_kind}
+        self._printed.intersection_update(by_kind)
+        for kind, first_seen_s in self._first_seen_s.items():
+            if kind not in self._printed and now_s - first_seen_s >= BLOCKER_DELAY_S:
+                self._printed.add(kind)
+                self._display.print_line(f"Waiting for: {by_kind[kind]}")

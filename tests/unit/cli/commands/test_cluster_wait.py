@@ -17,3 +17,6 @@ def test_reason_is_printed_once_and_only_if_it_lasts_even_when_polls_are_slow(mo
     for reasons in ((), ("brief",), ("lasting",), ("lasting",), ("lasting",)):
         printer.update(reasons)
     assert lines == ["Waiting for: lasting"]
+    for count in (30, 20, 10):
+        printer.update((f"n1: it must deliver {count} pending weak writes",))
+    assert lines[1:] == ["Waiting for: n1: it must deliver 20 pending weak writes"]
