@@ -228,7 +228,7 @@ class LocalCluster:
 
         Cancelling the call kills the nodes immediately.
         """
-        running = [node for name in names or self.names if (node := self.processes[name]).pid is not None]
+        running = [node for name in names or self.processes if (node := self.processes[name]).pid is not None]
         for node in running:
             node.send_signal(signal.SIGTERM)
         try:
