@@ -18,6 +18,7 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     import click
     from click.core import ParameterSource
 
+    from kvstore.api.addresses import DEFAULT_ENDPOINTS
     from kvstore.api.platforms import IS_POSIX
     from kvstore.cli.common.errors import (
         CommandFailed,
@@ -27,7 +28,7 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
         exit_code_of,
         not_on_windows,
     )
-    from kvstore.cli.common.global_options import DEFAULT_ENDPOINTS, CliOptions
+    from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT_HELP, OUTPUTS, credentials_options, file_flag, option
     from kvstore.cli.common.output import OutputFailed, note, prepare_streams
     from kvstore.errors import KvstoreError

@@ -13,16 +13,13 @@ from typing import TYPE_CHECKING, Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.api.addresses import backend_kind, parse_endpoints, parse_file_address
+from kvstore.api.addresses import DEFAULT_ENDPOINTS, backend_kind, parse_endpoints, parse_file_address
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.output import note
 
 if TYPE_CHECKING:  # Importing the client takes 0.2 s, and `serve` and `--help` do not need it.
     from kvstore.backends.credentials import Credentials
     from kvstore.values import Consistency, Count
-
-DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002, 7003))
-"""The addresses at which `kvstore dev` starts its nodes by default."""
 
 
 @dataclass

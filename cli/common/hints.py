@@ -48,12 +48,12 @@ _OPTION_HINTS = (
     ("get", "--from-key", "To read a range of keys, run `kvstore list --start KEY --values`."),
     ("get", "--count-only", "To count keys, run `kvstore count PREFIX`."),
     ("get", "--print-value-only", "`kvstore get KEY` prints only the value by default."),
-    ("get put delete list", "--write-out", "To choose the output format, use `-o json` or `-o table`."),
-    ("list count watch", "--prefix --recurse", _PREFIX_IS_ARGUMENT),
+    ("get, put, delete, list", "--write-out", "To choose the output format, use `-o json` or `-o table`."),
+    ("list, count, watch, lock list", "--prefix --recurse", _PREFIX_IS_ARGUMENT),
     ("delete", "--recurse --recursive", "To delete all keys with a prefix, run `kvstore delete --prefix PREFIX`."),
     ("put", "--lease --ex --expire", "To set a key that expires, use `--ttl 30s`."),
     ("put", "--nx", "To set a key only if it does not exist, use `--create`."),
-    ("put delete", "--cas --modify-index", "To change a key only if it has a version, use `--if-match VERSION`."),
+    ("put, delete", "--cas --modify-index", "To change a key only if it has a version, use `--if-match VERSION`."),
     ("put", "--prev-kv", "To set a key and print its old value, run `kvstore getset KEY VALUE`."),
 )
 """Each entry has the commands, the options that they lack, and the hint."""
@@ -72,6 +72,6 @@ def command_hint(name: str, commands: Sequence[str]) -> str:
 def option_hint(command: str, option: str) -> str:
     """Return a sentence that names the equivalent of an option that a command lacks, or "" if there is none."""
     for commands, options, hint in _OPTION_HINTS:
-        if command in commands.split() and option in options.split():
+        if command in commands.split(", ") and option in options.split():
             return hint.format(command=command)
     return ""

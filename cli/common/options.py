@@ -66,7 +66,7 @@ class DashArgumentCommand(click.Command):
         except click.NoSuchOption as error:
             from kvstore.cli.common.hints import option_hint  # noqa: PLC0415 - imported on demand to start faster
 
-            if hint := option_hint(self.name or "", error.option_name):
+            if hint := option_hint(_subcommand_path(ctx), error.option_name):
                 raise click.UsageError(f"No such option {error.option_name!r}. {hint}", ctx) from None
             usage = " ".join([ctx.command_path, "--", *self.collect_usage_pieces(ctx)[1:]])
             hint = f"If this is an argument and not an option, put -- before the arguments: {usage}"
@@ -82,6 +82,11 @@ def _unmarked(value: Any) -> Any:
 def env_variable_for(flag: str) -> str:
     """Return the name of the environment variable for a flag, such as KVSTORE_IF_MATCH for --if-match."""
     return "KVSTORE_" + flag.lstrip("-").replace("-", "_").upper()
+
+
+def _subcommand_path(context: click.Context) -> str:
+    """Return the name of a command without the program's name, such as `get` or `lock list`."""
+    return context.command_path.removeprefix(context.find_root().command_path).strip()
 
 
 class _EnvOption(click.Option):

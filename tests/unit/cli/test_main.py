@@ -168,6 +168,7 @@ def test_file_address_in_the_endpoints_variable_applies_to_every_key_command(tmp
         ("stauts", "kvstore status"),
         ("get --prefix app/", "kvstore list PREFIX --values"),
         ("watch app/ --prefix", "kvstore watch PREFIX"),
+        ("lock list --prefix jobs/", "kvstore lock list PREFIX"),
         ("xyzzy", "No such command"),
     ],
 )
