@@ -29,7 +29,7 @@ codecs.register_error(_ERROR_HANDLER, lambda error: (UNDECODABLE, getattr(error,
 
 def _choose_encoding(start: bytes, requested: str | None) -> str:
     """Return the encoding of a file that begins with `start`. A byte order mark takes precedence over `requested`."""
-    detected = json.detect_encoding(start)
+    detected: str = json.detect_encoding(start)
     if detected in ("utf-8-sig", "utf-16", "utf-32"):
         return detected
     # Without a byte order mark, json recognizes UTF-16 only by a Latin first character, so also check a line break.
