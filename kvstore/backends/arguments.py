@@ -11,7 +11,7 @@ import json
 import math
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from enum import Enum
@@ -202,12 +202,25 @@ def to_json_value(value: object) -> Any:
 def to_json_bytes(data: object) -> bytes:
     """Encode data as JSON. Raise TypeError for a type that JSON cannot hold, and ValueError for NaN or infinity."""
     try:
-        encoded = msgspec.json.encode(data)
+        encoded = msgspec.json.encode(data, enc_hook=_to_base_type)
     except TypeError as error:
         raise TypeError(f"The data cannot be stored as JSON, so nothing was written: {error}") from None
     if b"null" in encoded:  # msgspec encodes NaN and infinity as null, which would lose them silently.
-        json.dumps(msgspec.to_builtins(data), allow_nan=False, skipkeys=True)
+        json.dumps(msgspec.to_builtins(data, enc_hook=_to_base_type), allow_nan=False, skipkeys=True)
     return encoded
+
+
+def _to_base_type(item: object) -> object:
+    """Convert what msgspec rejects although it is plain data, such as Django's SafeString or NumPy's float64."""
+    if isinstance(item, str):
+        return str.__str__(item)  # str() returns the subclass if that overrides __str__().
+    if isinstance(item, msgspec.Raw):
+        return msgspec.json.decode(item)
+    if isinstance(item, int | float):
+        return int(item) if isinstance(item, int) else float(item)
+    if isinstance(item, Mapping):
+        return dict(item)
+    raise TypeError(f"objects of type {type(item).__name__} are not supported.")
 
 
 def to_condition(if_match: MaybeVersioned | str | UnsetType, create: bool = False) -> str | UnsetType | None:

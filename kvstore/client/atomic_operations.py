@@ -215,7 +215,8 @@ class AsyncAtomicOperations(ClientBase):
             The value with its new version and expiry, or None if the key does not exist.
 
         Raises:
-            KvstoreError: The call failed, as for `touch()`. It is safe to call `get_and_touch()` again.
+            KvstoreError: The call failed, as for `touch()` or `get()`. The TTL may have been set although the call
+                failed. It is safe to call `get_and_touch()` again.
         """
         # Concurrent transactions on one key conflict, whereas concurrent touches share a round. A transaction is
         # therefore used only if the read shows that another client has changed the expiry after the touch.

@@ -5,7 +5,7 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Any, Unpack, overload
 
 from kvstore.api import validation
@@ -35,6 +35,8 @@ KeysAndValues = Mapping[str, Data] | Iterable[tuple[str, Data]]
 KEYS_PER_BATCH = 500
 BYTES_PER_BATCH = 2 << 20
 """get_many() and put_many() stay well below the limits of a batch, so that a batch fits into the default timeout."""
+KEYS_PER_FIRST_READ = 100
+"""The size of the first batch of get_many(). The sizes of its values determine the size of the next batch."""
 
 
 class AsyncBatches(ClientBase):
@@ -129,11 +131,11 @@ class AsyncBatches(ClientBase):
         wanted = distinct_keys(keys)
         found: dict[str, Value] = {}
         unread = wanted[::-1]
-        batch_keys = KEYS_PER_BATCH
+        batch_keys = min(KEYS_PER_FIRST_READ, KEYS_PER_BATCH)
         while unread:
             gets = [Get(unread.pop()) for _ in range(min(batch_keys, len(unread)))]
             results = await self.batch(gets, consistency=consistency, r=r, timeout=timeout)
-            batch_keys = min(2 * batch_keys, KEYS_PER_BATCH)
+            batch_keys = _keys_per_read([len(result.value) for result in results if isinstance(result, Value)])
             did_not_fit = []
             for get, result in zip(gets, results, strict=True):
                 if isinstance(result, Value):
@@ -144,7 +146,7 @@ class AsyncBatches(ClientBase):
                     raise result
             if did_not_fit:
                 unread += reversed(did_not_fit)
-                batch_keys = max(1, len(gets) - len(did_not_fit))
+                batch_keys = max(1, min(batch_keys, len(gets) - len(did_not_fit)))
         return {key: found[key] for key in wanted if key in found}
 
     async def put_many(
@@ -210,13 +212,20 @@ def values_by_key(values: KeysAndValues) -> dict[str, bytes]:
     """Check the keys and values of put_many(), and return the last value of each key."""
     checked = {}
     for pair in values.items() if isinstance(values, Mapping) else values:
-        if isinstance(pair, str | bytes):  # A text of two characters would pass for a pair.
+        if isinstance(pair, str | bytes | Mapping) or not isinstance(pair, Sized) or len(pair) != 2:
             raise TypeError("put_many() takes a mapping or pairs of a key and a value. Nothing was written.")
-        key = to_text("a key", pair[0])
+        name, value = pair
+        key = to_text("a key", name)
         validation.key(key.encode())
-        _, value = pair
         checked[key] = to_bytes(value)
     return checked
+
+
+def _keys_per_read(sizes: Sequence[int]) -> int:
+    """Return how many keys to read in one batch, given the sizes of the values in the previous batch."""
+    if not any(sizes):
+        return KEYS_PER_BATCH
+    return max(1, min(KEYS_PER_BATCH, BYTES_PER_BATCH * len(sizes) // sum(sizes)))
 
 
 def _in_batches(puts: Iterable[Put]) -> Iterator[list[Put]]:

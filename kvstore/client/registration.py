@@ -28,6 +28,8 @@ RETRY_S_MAX = 1.0
 """The longest pause after a failed renewal, so that a key with a long TTL returns soon after an outage."""
 DELETE_ATTEMPTS = 2
 """A delete fails once if a cancelled renewal is applied just before it."""
+CANCEL_CLEANUP_S = 1.0
+"""How long a cancelled start() tries to delete the key that it may have written. After that, the key just expires."""
 log = logging.getLogger("kvstore.client")
 
 
@@ -52,6 +54,7 @@ class AsyncRegistration:
         self._ttl_s = ttl_s
         self._started = started
         self._pid = os.getpid()
+        self._first_write: asyncio.Task[Store] | None = None
         self._task: asyncio.Task[None] | None = None
         self._version: str | None = None
         """The version of the last confirmed write, or None if the key was found to be gone or overwritten."""
@@ -76,9 +79,18 @@ class AsyncRegistration:
         self._started.add(self)
         self._pid = os.getpid()
         self._version = None
+        # A cancelled request may still be applied, so the write must end before the key can be deleted reliably.
+        first_write = self._first_write = asyncio.ensure_future(self._write_first())
         try:
-            store = await self._open_store()
-            await self._write(store, self._put, CallOptions("strong"))
+            store = await asyncio.shield(first_write)
+        except asyncio.CancelledError:
+            try:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self.close(), CANCEL_CLEANUP_S)
+            finally:
+                self._started.discard(self)
+                first_write.cancel()
+            raise
         except BaseException:
             self._started.discard(self)
             raise
@@ -93,6 +105,8 @@ class AsyncRegistration:
         """
         if not await self._stop_renewing():
             return
+        if self._first_write is not None and not self._first_write.done():
+            await asyncio.wait([self._first_write])
         try:
             await self._delete(await self._open_store())
         except KvstoreError as error:
@@ -114,6 +128,11 @@ class AsyncRegistration:
         if task is not None and task.get_loop() is asyncio.get_running_loop() and task.cancel():
             await asyncio.wait([task])
         return True
+
+    async def _write_first(self) -> Store:
+        store = await self._open_store()
+        await self._write(store, self._put, CallOptions("strong"))
+        return store
 
     async def _keep_alive(self, store: Store) -> None:
         interval_s = self._ttl_s * RENEW_AFTER
@@ -138,14 +157,28 @@ class AsyncRegistration:
             was_registered = self.is_registered
 
     async def _renew(self, store: Store, options: CallOptions) -> None:
-        """Write the key again, unless it holds the value of another client."""
+        """Write the key again, unless it holds the value of another client.
+
+        The key is read only after an unconfirmed write, so an access token that may only write is enough.
+        """
+        if self._version is not None and await self._write_if(store, self._version, options):
+            return
+        if await self._write_if(store, None, options):
+            return
+        if not self._is_unconfirmed:
+            self._version = None
+            return
+        await self._find_own_version(store, options)
         if self._version is not None:
-            with suppress(ConditionFailed):
-                await self._write(store, replace(self._put, if_match=self._version), options)
-                return
-        is_absent = not await self._find_own_version(store, options)
-        if is_absent or self._version is not None:
-            await self._write(store, replace(self._put, if_match=self._version), options)
+            await self._write_if(store, self._version, options)
+
+    async def _write_if(self, store: Store, version: str | None, options: CallOptions) -> bool:
+        """Write the key if it has this version, or for None if it does not exist. Return True if it was written."""
+        try:
+            await self._write(store, replace(self._put, if_match=version), options)
+        except ConditionFailed:
+            return False
+        return True
 
     async def _write(self, store: Store, put: Put, options: CallOptions) -> None:
         sent_s = time.monotonic()
@@ -159,14 +192,13 @@ class AsyncRegistration:
         self._is_unconfirmed = False
         self._written_s = sent_s
 
-    async def _find_own_version(self, store: Store, options: CallOptions) -> bool:
-        """Read the key, and remember its version if this registration wrote it. Return True if the key exists."""
+    async def _find_own_version(self, store: Store, options: CallOptions) -> None:
+        """Read the key, and remember its version if this registration wrote it."""
         found = await store.read(Get(self.key), options)
         is_own = found is not None and (
             found.version == self._version or (self._is_unconfirmed and found.value == self._put.value)
         )
         self._version = found.version if found is not None and is_own else None
-        return found is not None
 
     async def _delete(self, store: Store) -> None:
         options = CallOptions("strong")

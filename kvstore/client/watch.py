@@ -9,11 +9,13 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
+from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.store import StoreOpener
 from kvstore.client.outage import Outage
 from kvstore.client.watched_keys import WatchedKeys
 from kvstore.errors import OutcomeUnknown
+from kvstore.values import Duration
 
 if TYPE_CHECKING:  # With these defaults, `Watch` without parameters is a complete type.
     import typing_extensions
@@ -99,12 +101,12 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
             await self._fetch()
         return self
 
-    async def next(self, timeout: float | None = None) -> Change_co | None:
+    async def next(self, timeout: Duration | None = None) -> Change_co | None:
         """Wait for the next event, and return it.
 
         Args:
-            timeout: How many seconds to wait for an event. With `timeout=0`, the call does not wait. Without a timeout,
-                the call waits until an event arrives or the watch ends.
+            timeout: How long to wait for an event. With `timeout=0`, the call does not wait. Without a timeout, the
+                call waits until an event arrives or the watch ends.
 
         Returns:
             The event, or None if the timeout expired or the watch is closed.
@@ -115,7 +117,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
                 closed.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(optional(to_seconds, "timeout", timeout)):
                 while not self.ready and not self.is_closed:
                     await self._fetch()
         return cast("Change_co", self.ready.popleft()) if self.ready else None
@@ -258,12 +260,12 @@ class Watch(Generic[Change_co, Existing_co]):
         events: Sequence[Existing_co] = self._run(self._watch.initial_events)
         return events
 
-    def next(self, timeout: float | None = None) -> Change_co | None:
+    def next(self, timeout: Duration | None = None) -> Change_co | None:
         """Wait for the next event, and return it.
 
         Args:
-            timeout: How many seconds to wait for an event. With `timeout=0`, the call does not wait. Without a timeout,
-                the call waits until an event arrives or the watch ends.
+            timeout: How long to wait for an event. With `timeout=0`, the call does not wait. Without a timeout, the
+                call waits until an event arrives or the watch ends.
 
         Returns:
             The event, or None if the timeout expired or the watch is closed.

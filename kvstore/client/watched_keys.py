@@ -56,6 +56,8 @@ class WatchedKeys:
         With `initial`, the last batch of the initial state has `is_current` set.
         """
         store = await self._open_store()
+        if self._is_one_key:  # A stream and a listing hide a key that the token may not read, whereas a read fails.
+            await store.exists(self._prefix, CallOptions("strong"))
         try:
             async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
                 batch = await anext(changes)

@@ -279,9 +279,14 @@ class HttpStore:
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
-        return await self._send_non_atomic(
-            request, options, partial(batch_results.decode, operations, any(reads)), generate_key=not any(reads)
-        )
+        decoder = partial(batch_results.decode, operations, any(reads))
+        try:
+            return await self._send_non_atomic(request, options, decoder, generate_key=not any(reads))
+        except OutcomeUnknown as error:
+            if not all(reads):
+                raise
+            detail = "Read failed: no node completed the batch of reads. Nothing was changed. Try again."
+            raise ReadFailed(detail, status=error.status) from error
 
     async def _send_non_atomic(
         self, request: Request, options: CallOptions, decoder: ResponseDecoder[Result], generate_key: bool = True

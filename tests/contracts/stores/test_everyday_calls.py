@@ -6,6 +6,8 @@ import math
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import date, timedelta
+from types import MappingProxyType
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -42,6 +44,14 @@ def test_json_is_stored_with_its_content_type_and_decoded_into_a_type(db: Client
         db.put_json(key, 2, if_match=found)
 
 
+def test_subclasses_of_the_types_of_json_are_stored(db: Client, key: str) -> None:
+    text, whole, real = (type("Subclass", (base,), {}) for base in (str, int, float))
+    db.put_json(key, [text("a"), whole(1), real(1.5), MappingProxyType({"b": None}), msgspec.Raw(b"[2]")])
+    assert db.get_json(key) == ["a", 1, 1.5, {"b": None}, [2]]
+    with pytest.raises(ValueError, match="not JSON compliant"):
+        db.put_json(key, real("nan"))
+
+
 def test_data_that_is_not_json_is_rejected_in_both_directions(db: Client, key: str) -> None:
     with pytest.raises(TypeError, match="cannot be stored as JSON"):
         db.put_json(key, {"a": object()})
@@ -64,6 +74,8 @@ def test_a_duration_is_seconds_a_timedelta_or_text(db: Client, key: str) -> None
         assert [3000 < entry.expires_in <= 3601 for entry in db.list(key)] == [True, True]
     with db.lock(key, ttl="1m", wait=timedelta(seconds=30)):
         assert db.lock_info(key).ttl == 60
+    with db.watch(key + "quiet") as watch:
+        assert watch.next("1ms") is watch.next(timedelta(0)) is None
     for ttl in ("", "soon", "5 m", "-5", "nan", "1h30m", timedelta(0), timedelta(days=-1)):
         with pytest.raises(kvstore.BadRequest):
             db.put(key, "", ttl=ttl)
@@ -94,10 +106,25 @@ async def test_get_many_returns_more_than_fits_into_one_response(client: AsyncCl
     assert [name for name, value in values.items() if found[name].value != value] == []
 
 
+async def test_get_many_reads_fewer_keys_at_once_if_the_values_are_large(
+    client: AsyncClient, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = {f"{key}{number}": bytes(10) for number in range(8)}
+    await client.put_many(values)
+    monkeypatch.setattr(batches, "KEYS_PER_FIRST_READ", 4)
+    monkeypatch.setattr(batches, "BYTES_PER_BATCH", 20)
+    monkeypatch.setattr(client, "batch", batch := AsyncMock(wraps=client.batch))
+    assert [*await client.get_many(values)] == [*values]
+    assert [len(call.args[0]) for call in batch.call_args_list] == [4, 2, 2]
+
+
 def test_put_many_says_whether_it_wrote_anything(db: Client, key: str) -> None:
     for bad, error in (((key + "\0", ""), kvstore.BadRequest), ((key + "n", 1), TypeError), ("ab", TypeError)):
         with pytest.raises(error):
             db.put_many([(key, ""), bad])
+    for bad in ({"key": key, "value": ""}, (key, "", ""), 1):
+        with pytest.raises(TypeError, match="pairs of a key and a value"):
+            db.put_many([bad])
     with pytest.raises(TypeError, match="not one key"):
         db.get_many(key)
     too_large = {key + "large": bytes(3 << 20)}

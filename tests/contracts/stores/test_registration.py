@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 
@@ -56,6 +57,38 @@ async def test_closing_the_client_leaves_the_key_to_expire(client: AsyncClient, 
         await client.close()
         assert not registered.is_registered
     assert db.get(key).expires_in is not None
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+async def test_interrupted_start_leaves_no_key(
+    client: AsyncClient, key: str, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool
+) -> None:
+    """The first write is on its way when the registration is cancelled or closed, and is applied afterwards."""
+    monkeypatch.setattr(registration, "CANCEL_CLEANUP_S", 60)
+    write = client._store.write
+    sent: asyncio.Future[asyncio.Task] = asyncio.get_running_loop().create_future()
+    arrives = asyncio.Event()
+
+    async def delayed_write(*arguments):
+        await arrives.wait()
+        return await write(*arguments)
+
+    async def send(*arguments):
+        monkeypatch.setattr(client._store, "write", write)
+        sent.set_result(asyncio.create_task(delayed_write(*arguments)))
+        return await asyncio.shield(sent.result())
+
+    monkeypatch.setattr(client._store, "write", send)
+    registered = client.register(key, "here", ttl=600)
+    starting = asyncio.create_task(registered.start())
+    await sent
+    asyncio.get_running_loop().call_soon(arrives.set)
+    if is_cancelled:
+        starting.cancel()
+    else:
+        await registered.close()
+    await asyncio.wait([starting, sent.result()])
+    assert (starting.cancelled(), await client.get(key)) == (is_cancelled, None)
 
 
 def test_watcher_sees_the_key_of_a_killed_process_expire(db: Client, address: str, key: str) -> None:

@@ -11,8 +11,9 @@ import pytest
 
 import kvstore
 from kvstore.cli.common.errors import ExitCode
+from kvstore.client import registration
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import ClusterHarness, kvstore_command
+from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until
 
 ROOT_TOKEN = "the-root-token-of-these-tests"
 
@@ -91,6 +92,21 @@ def test_lock_run_passes_on_the_access_token_and_kills_the_command_once_it_is_re
     script = f"{shlex.join(kvstore_command('token', 'revoke', 'job'))} && exec sleep 60"
     result = cli("lock", "run", "job", "--ttl=6s", f"--token-file={file}", "--", "sh", "-c", script, KVSTORE_TOKEN="")
     assert (result.code, "renewal was refused" in result.err) == (ExitCode.NOT_ALLOWED, True)
+
+
+def test_token_for_one_key_registers_and_watches_only_that_key(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registration, "RENEW_AFTER", 0.03 / 600)
+    with (
+        kvstore.connect(cli.endpoints, token=create_token(cli, "instance", "write:api").strip(), timeout=30) as writer,
+        kvstore.connect(cli.endpoints, token=create_token(cli, "balancer", "read:api").strip(), timeout=30) as reader,
+        writer.register("api", "here", ttl=600),
+    ):
+        writer.delete("api")
+        wait_until(lambda: reader.exists("api"), "the key to return")
+        with reader.watch(key="api", initial=True) as watch:
+            assert [event.key for event in watch.initial_events()] == ["api"]
+        with pytest.raises(kvstore.NotAllowed):
+            reader.watch(key="ap", initial=True)
 
 
 def test_client_reloads_its_token_file(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

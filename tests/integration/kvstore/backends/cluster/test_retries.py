@@ -333,6 +333,15 @@ async def test_read_only_batch_is_retried() -> None:
         assert await client.batch([kvstore.Get("k")]) == [None]
 
 
+async def test_read_only_batch_without_a_response_is_a_failed_read() -> None:
+    async with (
+        serve_nodes(ScriptedNode(StaySilent())) as urls,
+        kvstore.connect(urls, timeout=SHORT_TIMEOUT_S) as client,
+    ):
+        with pytest.raises((kvstore.ReadFailed, kvstore.NoNodeReachable)):  # A slow machine may not connect in time.
+            await client.get_many(["k"])
+
+
 async def test_call_above_the_concurrency_limit_waits_and_is_not_sent_after_its_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
