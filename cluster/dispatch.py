@@ -68,7 +68,7 @@ class RequestDispatcher:
         self._traffic = node.traffic
         self._locks = node.locks
         self._sizes = node.sizes
-        self._collect_stats: Callable[[], Awaitable[StatsSample]] | None = None
+        self._collect_stats: Callable[[bool], Awaitable[StatsSample]] | None = None
         routes: list[tuple[Any, Handler]] = [
             (DigestRead, self._handle_digest_read),
             (AcceptMany, _inline(node.replica.handle_accepts)),
@@ -96,7 +96,7 @@ class RequestDispatcher:
             request_type: handler for types, handler in routes for request_type in get_args(types) or (types,)
         }
 
-    def subscribe_stats_requests(self, collect_stats: Callable[[], Awaitable[StatsSample]]) -> None:
+    def subscribe_stats_requests(self, collect_stats: Callable[[bool], Awaitable[StatsSample]]) -> None:
         """Register the callback that collects this node's statistics when a peer asks for them."""
         self._collect_stats = collect_stats
 
@@ -157,7 +157,7 @@ class RequestDispatcher:
         if self._collect_stats is None:
             respond(token, Unhealthy("this node does not collect statistics"))
         else:
-            respond(token, StatsReply(await self._collect_stats()))
+            respond(token, StatsReply(await self._collect_stats(request.with_history)))
 
     async def _scan(self, scan: Scan | ReadRange, respond: Respond, token: int) -> None:
         reason = self._health.read_rejection() if self._health.flags else None

@@ -39,13 +39,13 @@ class ClusterNode(NodeComponents):
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
     def attach_stats(
-        self, on_round_trip: Callable[[int, float], None], collect_stats: Callable[[], Awaitable[StatsSample]]
+        self, on_round_trip: Callable[[int, float], None], collect_stats: Callable[[bool], Awaitable[StatsSample]]
     ) -> None:
         """Connect the server's statistics to this node.
 
         Args:
             on_round_trip: Called with the peer's node id and the round-trip time, in seconds, of each heartbeat.
-            collect_stats: Returns this node's statistics when a peer asks for them.
+            collect_stats: Returns this node's statistics for a peer, with the history if its argument is True.
         """
         self.heartbeats.subscribe_round_trips(on_round_trip)
         self.dispatcher.subscribe_stats_requests(collect_stats)

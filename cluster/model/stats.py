@@ -31,7 +31,20 @@ class TrafficStats(msgspec.Struct, frozen=True):
     p99_ms: float | None
 
 
-class StatsSample(msgspec.Struct, frozen=True):
+class TrafficInterval(msgspec.Struct, frozen=True, array_like=True):
+    """The requests that a node served in the interval that starts at the Unix time `start_s`.
+
+    This struct is encoded as an array, so the order of its fields must not change.
+    """
+
+    start_s: int
+    count: int
+    errors: int
+    buckets: list[int]
+    """The number of requests in each bucket of the node's latency histogram."""
+
+
+class StatsSample(msgspec.Struct, frozen=True, omit_defaults=True):
     """The statistics of one node over a recent time window. A latency is None if nothing was measured."""
 
     window_s: float
@@ -48,3 +61,10 @@ class StatsSample(msgspec.Struct, frozen=True):
     disk_free_bytes: int
     unfit: list[str]
     """The reasons why the node is unhealthy. The list is empty for a healthy node."""
+    history: list[TrafficInterval] = []
+    """The traffic of the last 15 minutes. The list is empty unless the request asked for it."""
+    version: str | None = None
+    """The node's release. Older releases report neither this field nor the following ones."""
+    uptime_s: int | None = None
+    data_bytes: int | None = None
+    """The total size of the files in the node's data directory."""

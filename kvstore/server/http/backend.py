@@ -135,7 +135,7 @@ class NodeBackend(Protocol):
         Unlike a read, this call only inspects the replicas. It does not complete pending writes or repair anything.
         """
 
-    async def stats(self) -> StatsReport:
+    async def stats(self, *, with_history: bool = False) -> StatsReport:
         """Return each member's statistics for the last few seconds, and which members are slow."""
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:

@@ -210,6 +210,7 @@ def _cluster_routes(service: HttpService) -> RouteGroup:
             for name, kind in membership.STEPS.items()
         },
         paths.STATS: get(status.stats),
+        f"{paths.STATS}/history": get(status.stats_history),
         paths.PLAN: _get_and_head(admin(membership.plan)),
         paths.COMMIT: {"POST": admin(membership.commit)},
         paths.PROGRESS: _get_and_head(admin(membership.progress)),

@@ -212,7 +212,7 @@ class Node:
         cluster = self._cluster
         database = self.database
         topology = self._state.topology
-        stats = NodeStats(cluster, database.commits, self._commit_timer, self._metrics, topology)
+        stats = NodeStats(cluster, database.commits, self._commit_timer, self._metrics, topology, self._config.data)
         cluster.attach_stats(stats.record_round_trip, stats.sample)
         self._tasks.spawn(stats.run(), "measure event loop lag")
         ClusterMetrics(cluster, database.engine, database.commits, topology, self._clock).register(self._metrics)

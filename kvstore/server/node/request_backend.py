@@ -158,9 +158,10 @@ class RequestBackend:
         replies = await self._cluster.versions(key, timeout_s)
         return {by_node_id[node_id].name: version_of(reply) for node_id, reply in replies.items()}
 
-    async def stats(self) -> StatsReport:
+    async def stats(self, *, with_history: bool = False) -> StatsReport:
         """Collect recent statistics from all members, and report which members are slow."""
-        return await collect_cluster_stats(self._config.name, self._state.topology().members, self._cluster.context)
+        members = self._state.topology().members
+        return await collect_cluster_stats(self._config.name, members, self._cluster.context, with_history)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Repair the replicas of a partition. Return the result, or the reason why the repair could not run."""

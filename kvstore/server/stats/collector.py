@@ -18,7 +18,9 @@ REPLY_TIMEOUT_S = 1.5
 """How long to wait for a member's statistics. A member that takes longer is reported as `silent`."""
 
 
-async def collect_cluster_stats(node: str, members: Sequence[Member], context: ProtocolContext) -> StatsReport:
+async def collect_cluster_stats(
+    node: str, members: Sequence[Member], context: ProtocolContext, with_history: bool
+) -> StatsReport:
     """Ask every member for its statistics, and return a report that also names the slow members.
 
     `node` is the name of this node. The call takes at most REPLY_TIMEOUT_S.
@@ -29,7 +31,7 @@ async def collect_cluster_stats(node: str, members: Sequence[Member], context: P
     for member in members:
         protocol = protocols.get(member.node_id, 0)
         if protocol >= SNAPSHOT_PROTOCOL:
-            requests[member.node_id] = StatsRequest()
+            requests[member.node_id] = StatsRequest(with_history)
         else:
             states[member.node_id] = (
                 "older" if protocol and context.transport.is_alive(member.node_id) else "down",

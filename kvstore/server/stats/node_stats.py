@@ -11,13 +11,22 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import cycle
+from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
-from kvstore.server.metrics import LatencySeries, Metrics, SeriesKey
-from kvstore.server.stats.windows import RECENT_S, WINDOW_S, DurationSamples, to_rounded_ms, traffic_between
+from kvstore.server.metrics import VERSION, LatencySeries, Metrics, SeriesKey
+from kvstore.server.stats.history import TrafficHistory
+from kvstore.server.stats.windows import (
+    RECENT_S,
+    WINDOW_S,
+    DurationSamples,
+    to_rounded_ms,
+    traffic_between,
+    traffic_totals,
+)
 from kvstore.storage.engine import StorageError
 from kvstore.storage.group_commit import GroupCommit
 
@@ -73,6 +82,7 @@ class NodeStats:
         commit_timer: CommitTimer,
         metrics: Metrics,
         topology: Callable[[], Topology],
+        data_directory: Path,
     ) -> None:
         self._cluster = cluster
         self._commits = commits
@@ -80,6 +90,9 @@ class NodeStats:
         self._topology = topology
         now_s = cluster.context.clock.monotonic_s
         self._now_s = now_s
+        self._started_s = now_s()
+        self._data_directory = data_directory
+        self._history = TrafficHistory()
         self._lags = DurationSamples(now_s)
         self._stalls = DurationSamples(now_s)
         self._commit_timer = commit_timer
@@ -106,6 +119,10 @@ class NodeStats:
             self.stalled_s += stalled_s
             if self._now_s() - self._snapshots[-1].at_s >= 1:
                 self._snapshots.append(self._snapshot_counters())
+                self._extend_history(self._snapshots[-1])
+
+    def _extend_history(self, snapshot: _CounterSnapshot) -> None:
+        self._history.record(self._cluster.context.clock.wall_ms() / 1000, *traffic_totals(snapshot.requests))
 
     def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
         """Record the round-trip time of a heartbeat to a peer."""
@@ -118,11 +135,16 @@ class NodeStats:
             member.name: times for member in members if (times := self._round_trips[member.node_id].latency_stats())
         }
 
-    async def sample(self) -> StatsSample:
-        """Return this node's current statistics. This waits up to DISK_PROBE_TIMEOUT_S to measure an idle disk."""
-        await self._probe_disk()
+    async def sample(self, with_history: bool) -> StatsSample:
+        """Return this node's current statistics.
+
+        Without `with_history`, this waits up to DISK_PROBE_TIMEOUT_S to measure an idle disk.
+        """
+        if not with_history:
+            await self._probe_disk()
         first = self._snapshots[0]
         last = self._snapshot_counters()
+        self._extend_history(last)
         window_s = last.at_s - first.at_s
         total, requests = traffic_between(first.requests, last.requests, window_s)
         return StatsSample(
@@ -136,6 +158,10 @@ class NodeStats:
             cpu=round((last.cpu_s - first.cpu_s) / window_s, 2),
             disk_free_bytes=self._cluster.disk_monitor.free_bytes,
             unfit=list(self._cluster.health.reasons),
+            history=self._history.intervals() if with_history else [],
+            version=VERSION,
+            uptime_s=int(last.at_s - self._started_s),
+            data_bytes=_size_of_files(self._data_directory),
         )
 
     async def _probe_disk(self) -> None:
@@ -163,3 +189,11 @@ class NodeStats:
 
     def _snapshot_counters(self) -> _CounterSnapshot:
         return _CounterSnapshot(self._now_s(), time.process_time(), self._metrics.requests())
+
+
+def _size_of_files(directory: Path) -> int | None:
+    """Return the total size of the files in a directory, or None if it cannot be read."""
+    try:
+        return sum(file.stat().st_size for file in directory.iterdir() if file.is_file())
+    except OSError:
+        return None

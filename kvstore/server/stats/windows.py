@@ -64,20 +64,36 @@ def traffic_between(
         method, level, status = key
         added = series - before.get(key, LatencySeries())
         is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        is_monitoring = method in ("GET", "HEAD") and not level  # Health checks, scrapes and /v1/stats itself.
-        if added.count and not is_monitoring:
+        if added.count and not _is_monitoring(key):
             for row in (total, (method.lower() if level else "other", level)):
                 by_row[row] += added
                 errors[row] += added.count if is_error else 0
 
     def stats_for(row: tuple[str, str]) -> TrafficStats:
         series = by_row[row]
-        p50, p99 = (
-            to_rounded_ms(series.quantile_s(quantile)) if any(series.buckets) else None for quantile in (0.5, 0.99)
-        )
-        return TrafficStats(*row, series.count, round(series.count / seconds, 1), errors[row], p50, p99)
+        return TrafficStats(*row, series.count, round(series.count / seconds, 1), errors[row], *percentiles_ms(series))
 
     return stats_for(total), [stats_for(row) for row in sorted(by_row.keys() - {total})]
+
+
+def traffic_totals(counters: Mapping[SeriesKey, LatencySeries]) -> tuple[LatencySeries, int]:
+    """Return the sum of the request counters, and the number of requests among them that failed with a server error."""
+    traffic = {key: series for key, series in counters.items() if not _is_monitoring(key)}
+    errors = sum(series.count for (*_, status), series in traffic.items() if status >= HTTPStatus.INTERNAL_SERVER_ERROR)
+    return sum(traffic.values(), LatencySeries()), errors
+
+
+def _is_monitoring(key: SeriesKey) -> bool:
+    """Return True for health checks, scrapes and requests for statistics, which do not count as traffic."""
+    method, level, _ = key
+    return method in ("GET", "HEAD") and not level
+
+
+def percentiles_ms(series: LatencySeries) -> tuple[float | None, float | None]:
+    """Return the median and the p99 of a series in milliseconds, or None for both if no request was timed."""
+    if not any(series.buckets):
+        return None, None
+    return to_rounded_ms(series.quantile_s(0.5)), to_rounded_ms(series.quantile_s(0.99))
 
 
 def to_rounded_ms(seconds: float) -> float:

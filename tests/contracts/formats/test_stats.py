@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
-from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficStats
+from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficInterval, TrafficStats
 from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
 
 TOTAL = TrafficStats("all", "", count=1, per_s=2, errors=3, p50_ms=4, p99_ms=None)
@@ -22,3 +24,14 @@ def test_pinned_statistics_messages_are_decoded() -> None:
     )
     assert decode_requests(requests) == RequestFrame(7, 8, 9, [(0, StatsRequest())])
     assert decode_replies(replies) == ReplyFrame(7, [(0, StatsReply(SAMPLE))])
+
+
+def test_pinned_history_formats_are_decoded_and_older_nodes_ignore_the_new_field() -> None:
+    class OlderRequest(msgspec.Struct, array_like=True, tag=85):
+        pass
+
+    request = bytes.fromhex("9255c3")
+    assert msgspec.msgpack.decode(request, type=StatsRequest) == StatsRequest(with_history=True)
+    assert msgspec.msgpack.decode(request, type=OlderRequest) == OlderRequest()
+    interval = bytes.fromhex("940a0301920102")
+    assert msgspec.msgpack.decode(interval, type=TrafficInterval) == TrafficInterval(10, 3, 1, [1, 2])

@@ -333,10 +333,14 @@ def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page,
         expect(page.locator("td:first-child")).to_contain_text(["strong put", "weak put"], timeout=5_000)
 
     until_it_passes(write_and_check)
+    expect(card(page, "Errors per 10 s")).to_contain_text(re.compile(r"[1-9]\d* failed request"))
+    expect(card(page, "Requests per second").locator("path")).to_have_attribute("d", re.compile(r"^M\d"))
+    expect(page.get_by_text("The charts do not include n2, n3")).to_be_visible()
     cluster.heal()
     cluster.cut(["n3"], ["n1", "n2"])
     follow(page, "Overview")
     expect(card(page, "n3 is")).to_contain_text("The cluster still serves all keys. No more nodes may fail.")
+    expect(page.get_by_text("The charts do not include n3,")).to_be_visible()
     cluster.heal()
     put(cluster, "console/try", b"the same everywhere")
 

@@ -17,6 +17,7 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.metrics import CONTENT_TYPE
+from kvstore.server.stats.history import cluster_history
 from kvstore.storage.ballot import version_text
 from kvstore.storage.keyspace import partition_of
 
@@ -71,6 +72,12 @@ async def overview(context: RequestContext) -> Response:
 async def stats(context: RequestContext) -> Response:
     """Handle GET /v1/stats: respond with the recent request rates and latencies of every member."""
     return json_response(asdict(await context.service.backend.stats()))
+
+
+async def stats_history(context: RequestContext) -> Response:
+    """Handle GET /v1/stats/history: respond with the cluster's request rate, latency and errors for 15 minutes."""
+    report = await context.service.backend.stats(with_history=True)
+    return json_response(asdict(cluster_history(report.members, context.service.wall_ms() / 1000)))
 
 
 async def preference_lists(context: RequestContext) -> Response:

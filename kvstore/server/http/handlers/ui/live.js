@@ -41,7 +41,8 @@ function patch(parent, children) {
   children.forEach((fresh, index) => {
     const old = parent.childNodes[index];
     if (!old) return parent.append(fresh);
-    if (old.className !== fresh.className && old.nodeName === fresh.nodeName) old.className = fresh.className;
+    const isSameKind = old instanceof HTMLElement && old.nodeName === fresh.nodeName;
+    if (isSameKind && old.className !== fresh.className) old.className = fresh.className;
     if (old.cloneNode().isEqualNode(fresh.cloneNode())) patch(old, [...fresh.childNodes]);
     else old.replaceWith(fresh);
   });

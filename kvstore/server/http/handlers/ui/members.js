@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import { availability } from "./availability.js";
 import { waitingToJoin } from "./change.js";
 import { badge, bar, card, h, link, note, p, table } from "./dom.js";
-import { count, millis, number, percent, size } from "./format.js";
+import { count, duration, millis, number, percent, size } from "./format.js";
 
 const CAUSES = {
   process: "slow process",
@@ -73,6 +73,10 @@ export async function memberFindings() {
   return card(tone === "warn" ? "warn" : "bad", title, text, unhealthy.map(explain), more);
 }
 
+/** Show a member's version and uptime, which older releases do not report. */
+const release = (figures) =>
+  figures?.version && note(h("small", {}, `version ${figures.version}, up for ${duration(figures.uptime_s)}`));
+
 export async function memberTable() {
   const { members, candidates, node, n, convergence } = await fetchCluster();
   const timesOf = ({ name, figures }) => {
@@ -83,16 +87,18 @@ export async function memberTable() {
   const row = (member) => {
     const { name, zone, http, figures } = member;
     return [
-      [h("b", {}, name), " ", h("span", { className: "quiet" }, http, zone && ` in ${zone}`)],
+      [h("b", {}, name), " ", h("span", { className: "quiet" }, http, zone && ` in ${zone}`), release(figures)],
       health(member),
       figures ? number(figures.total.per_s) : "–",
       ...timesOf(member).map(drawLatency),
       figures ? [percent(figures.stalled), bar(figures.stalled)] : "–",
+      figures?.data_bytes ? size(figures.data_bytes) : "–",
       figures ? size(figures.disk_free_bytes) : "–",
     ];
   };
+  const columns = ["Node", "Health", "Requests/s", "Disk commit", "Round trip", "Stalled", "Data", "Disk free"];
   return [
-    table(["Node", "Health", "Requests/s", "Disk commit", "Round trip", "Stalled", "Disk free"], members.map(row)),
+    table(columns, members.map(row)),
     note(`Each key is stored on ${count(n, "node")}. Round trips are measured from the nearest other member.`),
     waitingToJoin(candidates),
     convergence.hints > 0 && p(`${node} stores ${count(convergence.hints, "hint")} for unreachable replicas.`),

@@ -1,6 +1,7 @@
-// The overview page. It shows problems that need attention, and the table of members.
+// The overview page. It shows problems that need attention, the recent traffic, and the table of members.
 
 import { changeInProgress } from "./change.js";
+import { trafficCharts } from "./charts.js";
 import { cards, heading } from "./dom.js";
 import { replicaFindings } from "./keys.js";
 import { live } from "./live.js";
@@ -20,6 +21,8 @@ export function overviewPage(_, caller) {
       live("Replicas", () => replicaFindings(scan)),
     ),
     live("Membership change", () => changeInProgress(caller)),
+    heading("Last 15 minutes"),
+    live("History", trafficCharts),
     heading("Members"),
     live("Members", memberTable),
   ];

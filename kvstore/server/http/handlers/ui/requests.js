@@ -2,6 +2,7 @@
 
 import { get } from "./api.js";
 import { outageCard } from "./availability.js";
+import { trafficCharts } from "./charts.js";
 import { badge, card, cards, heading, link, note, p, propertyList, table } from "./dom.js";
 import { millis, number } from "./format.js";
 import { live } from "./live.js";
@@ -16,7 +17,13 @@ const STATES = {
   changing: "is switching to another topology",
 };
 
-export const requestsPage = () => [live("Nodes", outageCard), live("Requests", draw)];
+export const requestsPage = () => [
+  live("Nodes", outageCard),
+  heading("Last 15 minutes"),
+  live("History", trafficCharts),
+  heading("Now"),
+  live("Requests", draw),
+];
 
 async function draw() {
   const { members, slow } = await get("/v1/stats");

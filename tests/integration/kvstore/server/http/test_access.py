@@ -58,7 +58,7 @@ def required_permission(method: str, path: str) -> str | None:
         return "write:app read:app"
     if path.startswith(("/v1/kv", "/v1/count", "/v1/watch", "/v1/append", "/v1/touch", "/v1/cluster/partitions")):
         return "read:app" if method in ("GET", "HEAD") else "write:app"
-    if path == "/v1/cluster/homes":
+    if path in ("/v1/cluster/homes", "/v1/stats/history"):
         return None
     if path.startswith("/v1/replicas"):
         return "read:app"

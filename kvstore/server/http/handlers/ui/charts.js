@@ -1,0 +1,65 @@
+// Draws the cluster's request rate, latency and errors for the last 15 minutes, from the history that the nodes keep.
+
+import { get } from "./api.js";
+import { card, cards, h, note } from "./dom.js";
+import { count, millis, number } from "./format.js";
+
+const PERIOD_S = 900;
+
+function svg(tag, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
+}
+
+export async function trafficCharts() {
+  const history = await get("/v1/stats/history");
+  const { points, missing, interval_s: intervalS } = history;
+  const peak = (field) => Math.max(0, ...points.map((point) => point[field] ?? 0));
+  const errors = points.reduce((sum, point) => sum + point.errors, 0);
+  const legend = [h("b", { className: "p50_ms" }, "median"), " and ", h("b", { className: "p99_ms" }, "p99")];
+  const latency = peak("p99_ms") ? [legend, `, up to ${millis(peak("p99_ms"))}`] : "No requests";
+  return [
+    cards(
+      card("", "Requests per second", note(`Up to ${number(peak("per_s"))}`), chart(history, ["per_s"], number)),
+      card("", "Latency", note(latency), chart(history, ["p99_ms", "p50_ms"], millis)),
+      card("", `Errors per ${intervalS} s`, note(count(errors, "failed request")), chart(history, ["errors"], number)),
+    ),
+    missing.length > 0 && note(`The charts do not include ${missing.join(", ")}, which reported no history.`),
+  ];
+}
+
+/** Return the smallest of 1, 2, 5, 10, 20 and so on that is at least `value`. */
+function axisMaximum(value) {
+  const power = 10 ** Math.floor(Math.log10(Math.max(1, value)));
+  return [1, 2, 5, 10].map((factor) => factor * power).find((maximum) => maximum >= value);
+}
+
+/** Draw one line for each field of the points. An interval without a measurement leaves a gap. */
+function chart({ points, now_s: nowS, interval_s: intervalS }, fields, format) {
+  const maximum = axisMaximum(Math.max(0, ...points.flatMap((point) => fields.map((field) => point[field] ?? 0))));
+  const x = (point) => Math.round(point.start_s - nowS + PERIOD_S);
+  const line = (field) => {
+    const measured = points.filter((point) => point[field] !== null);
+    const steps = measured.map((point, index) => {
+      const command = measured[index - 1]?.start_s === point.start_s - intervalS ? "L" : "M";
+      const y = (100 - (100 * point[field]) / maximum).toFixed(1);
+      return `${command}${x(point)} ${y}H${Math.min(PERIOD_S, x(point) + intervalS)}`;
+    });
+    return svg("path", { class: field, d: steps.join("") });
+  };
+  const tooltip = (point) => {
+    const values = fields.map((field) => (point[field] === null ? "–" : format(point[field])));
+    const text = `${new Date(point.start_s * 1000).toLocaleTimeString()}: ${values.toReversed().join(", ")}`;
+    return svg("rect", { x: x(point), width: intervalS, height: 100 }, svg("title", {}, text));
+  };
+  const frame = { viewBox: `0 0 ${PERIOD_S} 100`, preserveAspectRatio: "none", "aria-hidden": true };
+  return h(
+    "div",
+    { className: "chart" },
+    h("small", {}, format(maximum)),
+    svg("svg", frame, ...fields.map(line), ...points.map(tooltip)),
+    h("small", {}, h("span", {}, "15 min ago"), h("span", {}, "now")),
+  );
+}
