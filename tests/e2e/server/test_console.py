@@ -94,6 +94,8 @@ def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
     page: Page, cluster: ProxiedCluster
 ) -> None:
     token = call_as_root(cluster, "POST", "/v1/tokens", {"name": "app", "allow": ["read:app/"]}).json()["token"]
+    page.goto("/")  # Without a token, the home page leads to the sign-in form.
+    expect(page.get_by_label("Token")).to_be_visible()
     with page.expect_response(re.compile("whoami")) as rejection:
         sign_in(page, "wrong")
     assert "Basic" not in rejection.value.all_headers()["www-authenticate"]

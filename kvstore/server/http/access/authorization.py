@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from aiohttp import hdrs
 
 from kvstore.api.error_mapping import rfc3339
-from kvstore.api.paths import KEYS, LIVE
+from kvstore.api.paths import CONSOLE, KEYS, LIVE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
@@ -314,11 +314,15 @@ def _challenge(context: AuthContext) -> str:
     """Return the WWW-Authenticate lines of a 401 response.
 
     Only a request that carried a token gets an error code. Basic is not offered to a script in a web page, because the
-    browser would open its own password dialog on top of the page's form.
+    browser would open its own password dialog on top of the page's form. A browser that opens the home page is sent on
+    to the console's sign-in form instead.
     """
     headers = context.request.headers
     bearer = INVALID_TOKEN if secret_from_authorization(headers.get(hdrs.AUTHORIZATION, "")) else BEARER
-    return bearer if "X-Requested-With" in headers else bearer + BASIC
+    if "X-Requested-With" in headers:
+        return bearer
+    is_home_page = context.request.raw_path == "/" and "text/html" in headers.get(hdrs.ACCEPT, "")
+    return bearer + (f"Refresh: 0; url={CONSOLE}\r\n" if is_home_page else BASIC)
 
 
 def secret_from_authorization(header: str) -> str:
