@@ -13,6 +13,8 @@
         db.put("greeting", "hello")
 
 Start with `help(kvstore.connect)` and `help(kvstore.Client)`. The full reference is docs/reference/python.md.
+
+The marker PYTEST_DONT_REWRITE keeps pytest from warning when a program imports kvstore before it starts pytest.
 """
 
 from __future__ import annotations
