@@ -23,6 +23,7 @@ import kvstore
 from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.operations import DIGITS_MAX
+from kvstore.integrations.connection import Connection
 
 try:
     from asgiref.sync import sync_to_async
@@ -51,9 +52,9 @@ PICKLE_PROTOCOL = 5
 COUNTER_BOUND = 10**DIGITS_MAX
 """The smallest integer that has too many digits for the store's own increment."""
 
-_clients: dict[str, kvstore.Client] = {}
-"""The clients of this process, by their settings. Django creates a cache object for each thread or ASGI request, and
-these objects share a client. A client opens new connections by itself after a fork.
+_connections: dict[str, Connection] = {}
+"""The connections of this process, by their settings. Django creates a cache object for each thread or ASGI request,
+and these objects share a client. A client reconnects by itself after a fork.
 """
 
 
@@ -76,7 +77,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
             InvalidCacheBackendError: LOCATION or OPTIONS is invalid.
         """
         super().__init__(params)
-        self._client = _shared_client(location, params.get("OPTIONS", {}))
+        self._connection = _shared_connection(location, params.get("OPTIONS", {}))
         key_prefix = quote(str(self.key_prefix), safe="", errors="surrogatepass")
         self._prefix = f"{ROOT_PREFIX}{_text_or_digest(key_prefix, KEY_PREFIX_BYTES_MAX)}/"
 
@@ -220,6 +221,10 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         """Run `delete_many()` without blocking the event loop."""
         await sync_to_async(self.delete_many)(keys, version)
 
+    @property
+    def _client(self) -> kvstore.Client:
+        return self._connection.client
+
     def _stored_key(self, key: Any, version: int | None) -> str:
         """Return the key under which the store holds a cache entry."""
         full_key = self.make_and_validate_key(key, version=version)
@@ -253,21 +258,21 @@ class SessionStore(CacheSessionStore):  # type: ignore[misc]
         return await sync_to_async(self.load)()
 
 
-def _shared_client(location: Location, options: Mapping[str, Any]) -> kvstore.Client:
-    """Return this process's client for a LOCATION and OPTIONS, and create it on first use."""
+def _shared_connection(location: Location, options: Mapping[str, Any]) -> Connection:
+    """Return this process's connection for a LOCATION and OPTIONS, and create it on first use."""
     if options.keys() & {"MAX_ENTRIES", "CULL_FREQUENCY"}:
         raise InvalidCacheBackendError(
             "Invalid OPTIONS in CACHES: kvstore does not evict entries, so remove MAX_ENTRIES and CULL_FREQUENCY."
         )
     address = f"file:{os.fspath(location)}" if isinstance(location, os.PathLike) else location or None
-    identity = repr((address or os.environ.get("KVSTORE_ENDPOINTS"), sorted(options.items())))
-    if identity not in _clients:
+    identity = repr((address, sorted(options.items())))
+    if identity not in _connections:
         try:
             # If two threads get here, the second client is dropped before it has opened a connection.
-            _clients.setdefault(identity, kvstore.connect(address, **options))
+            _connections.setdefault(identity, Connection(address, options))
         except (TypeError, ValueError, kvstore.BadRequest) as error:
             raise InvalidCacheBackendError(f"Invalid LOCATION or OPTIONS in CACHES: {error}") from error
-    return _clients[identity]
+    return _connections[identity]
 
 
 def _text_or_digest(text: str, bytes_max: int) -> str:

@@ -24,6 +24,7 @@ import msgspec
 import kvstore
 from kvstore.api.addresses import parse_endpoints
 from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
+from kvstore.integrations.connection import Connection
 from kvstore.integrations.rate_windows import FixedWindow, MovingWindow, SlidingWindow
 
 try:
@@ -75,7 +76,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
 
         Args:
             uri: `kvstore://HOST:PORT,HOST:PORT`, or `kvstore+` followed by an address with a scheme, such as
-                `kvstore+file:app.db`. A bare `kvstore://` uses the environment variable `KVSTORE_ENDPOINTS`.
+                `kvstore+file:app.db`. A bare `kvstore://` follows the environment variable `KVSTORE_ENDPOINTS`.
             wrap_exceptions: If True, errors of the store are raised as `limits.errors.StorageError`.
             key_prefix: The prefix of all keys that the storage writes.
             **options: Arguments for `kvstore.connect()`, such as `timeout`, `token_file` or `ca`.
@@ -86,8 +87,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         try:
             self._prefix = _checked_prefix(key_prefix)
-            options.setdefault("consistency", "strong")
-            self._client = kvstore.connect(_endpoints(uri), **options)
+            self._connection = Connection(_endpoints(uri), options)
         except (ValueError, TypeError, kvstore.BadRequest) as error:
             raise ConfigurationError(f"Invalid rate limit storage: {error}") from error
         self._ttl_s_min = TTL_S_MIN
@@ -161,7 +161,11 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
 
     def close(self) -> None:
         """Close the connections to the store. They are also closed when the storage is garbage collected."""
-        self._client.close()
+        self._connection.close()
+
+    @property
+    def _client(self) -> kvstore.Client:
+        return self._connection.client
 
     def _key(self, strategy: str, name: str) -> str:
         """Return the key of a rate limit. A name that cannot be part of a key is replaced by `#` and its hash."""

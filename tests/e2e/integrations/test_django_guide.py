@@ -86,7 +86,8 @@ def test_sessions_and_cache_on_a_file_survive_a_killed_server(site: Path, ports:
 
 def test_sessions_and_cache_on_a_cluster_survive_a_killed_node(site: Path, ports: PortBlock, tmp_path: Path) -> None:
     alice, bob = new_visitor(ports.base), new_visitor(ports.base)
-    with ClusterHarness(tmp_path) as cluster:
+    # The backend must not depend on the default consistency level of the nodes.
+    with ClusterHarness(tmp_path, flags=["--consistency", "weak"]) as cluster:
         command = re.sub(r"127\.0\.0\.1:700(\d)", lambda node: cluster.http_address(f"n{node[1]}"), blocks("sh")[3])
         with serving(site, command, ports.base):
             assert alice("/") == {"yours": 1, "total": 1}
@@ -97,5 +98,5 @@ def test_sessions_and_cache_on_a_cluster_survive_a_killed_node(site: Path, ports
             assert [alice("/") for _ in range(5)] == [{"yours": count, "total": count} for count in range(2, 7)]
             assert bob("/") == {"yours": 1, "total": 7}
             assert bob("/report") == report
-        with kvstore.connect(cluster.endpoints, timeout=30) as client:
+        with kvstore.connect(cluster.endpoints, timeout=30, consistency="strong") as client:
             assert client.count("django-cache/mysite-sessions/") == 2

@@ -51,8 +51,30 @@ def test_location_is_a_string_a_list_a_path_or_absent(file: Path, monkeypatch: p
     for location in (f"file:{file}", [f"file:{file}"], "", None):
         assert KvstoreCache(location, {}).get("k") == "value"
 
+
+def test_only_a_cache_without_a_location_follows_the_environment(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVSTORE_ENDPOINTS", f"file:{file}")
+    following, fixed = KvstoreCache("", {}), KvstoreCache(file, {})
+    following.set("k", "value")
+
     monkeypatch.setenv("KVSTORE_ENDPOINTS", f"file:{file}-other")
-    assert KvstoreCache("", {}).get("k") is None
+
+    assert (following.get("k"), fixed.get("k")) == (None, "value")
+
+
+def test_stored_format_is_stable(file: Path) -> None:
+    values = {"count": -42, "name": "Ada"}
+    stored = {
+        "django-cache/my%2Fsite/my/site:1:count": b"-42",
+        "django-cache/my%2Fsite/my/site:1:name": b"\x80\x05\x95\x07\x00\x00\x00\x00\x00\x00\x00\x8c\x03Ada\x94.",
+    }
+    cache = KvstoreCache(file, {"KEY_PREFIX": "my/site"})
+
+    cache.set_many(values)
+
+    with kvstore.open(file) as db:
+        assert {entry.key: entry.value for entry in db.list("", values=True)} == stored
+    assert cache.get_many(values) == values
 
 
 def test_caches_with_the_same_settings_share_a_client(file: Path) -> None:

@@ -52,6 +52,16 @@ def test_invalid_configuration_is_rejected_with_its_cause(uri: str, options: dic
         storage_from_string(uri, **options)
 
 
+def test_uri_without_an_address_follows_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVSTORE_ENDPOINTS", f"file:{tmp_path / 'real.db'}")
+    with closing(storage_from_string("kvstore://")) as storage:
+        for name in ("first.db", "second.db"):
+            monkeypatch.setenv("KVSTORE_ENDPOINTS", f"file:{tmp_path / name}")
+            assert [storage.incr("user", 3600) for _ in range(2)] == [1, 2]
+
+    assert not (tmp_path / "real.db").exists()
+
+
 @pytest.mark.parametrize(("wrap", "error"), [(False, kvstore.KvstoreError), (True, StorageError)])
 async def test_errors_are_wrapped_on_request(tmp_path: Path, wrap: bool, error: type[Exception]) -> None:
     (path := tmp_path / "app.db").write_text("This is not a database.")
