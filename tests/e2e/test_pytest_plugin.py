@@ -20,6 +20,7 @@ PLUGIN = "kvstore.integrations.pytest_plugin"
 MORE_TESTS = """
 import asyncio, os, signal, urllib.request
 import pytest, uvloop
+import test_1 as node_failure_example
 
 def test_each_test_gets_an_empty_store_and_only_its_address(kvstore_file):
     assert kvstore_file.path.exists() and kvstore_file.client.count("") == 0
@@ -28,11 +29,15 @@ def test_each_test_gets_an_empty_store_and_only_its_address(kvstore_file):
 def test_environment_is_restored():
     assert os.environ["KVSTORE_ENDPOINTS"] == "file:real.db"
 
+def test_kvstore_may_be_imported_before_pytest_starts():
+    pytest.register_assert_rewrite("kvstore")  # pytest does this for each package that installs a plugin.
+
 @pytest.fixture
 def uvloop_policy():
     asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
 
 def test_node_outlives_the_thread_that_starts_it_and_ends_with_pytest(uvloop_policy, kvstore_cluster):
+    node_failure_example.test_orders_survive_node_failures(kvstore_cluster)
     with pytest.raises(ValueError, match="Unknown node 'n4'"):
         kvstore_cluster.kill("n1", "n4")
     kvstore_cluster.kill(*kvstore_cluster.nodes)
@@ -60,6 +65,8 @@ def test_guide_examples_pass_despite_user_settings_and_leave_no_process(tmp_path
         PYTEST_DISABLE_PLUGIN_AUTOLOAD="1",
     )
     options = ["-v", "-Werror::ResourceWarning", "-p", PLUGIN, "-p", "pytest_asyncio.plugin", "--basetemp=temporary"]
+    options.append("-Werror::pytest.PytestAssertRewriteWarning")
+    options.append("--ignore=test_1.py")  # The last test runs this example, so that the two share a cluster.
 
     result = subprocess.run(
         [sys.executable, "-m", "pytest", *options], cwd=tmp_path, env=environment, capture_output=True, check=False

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
-import sys
+import multiprocessing
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -18,21 +19,7 @@ from limits.strategies import STRATEGIES
 
 import kvstore
 from kvstore.integrations import limits as adapter
-from tests.support.cluster_harness import clean_environment
 
-WORKER = """
-import json, sys
-from concurrent.futures import ThreadPoolExecutor
-from limits import parse, storage, strategies
-import kvstore.integrations.limits
-
-store = storage.storage_from_string("kvstore://", key_prefix=sys.argv[1], timeout=30)
-print(store.check(), flush=True)
-for name in sys.stdin:
-    limiter = strategies.STRATEGIES[name.strip()](store)
-    with ThreadPoolExecutor(2) as pool:
-        print(sum(pool.map(lambda _: limiter.hit(parse("25/day"), "user", cost=2), range(8))), flush=True)
-"""
 each_strategy = pytest.mark.parametrize("strategy", STRATEGIES)
 
 
@@ -50,18 +37,28 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return clock
 
 
-def test_competing_processes_together_get_exactly_the_limit(address: str, key: str) -> None:
-    command = [sys.executable, "-P", "-c", WORKER, key]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    environment = clean_environment(KVSTORE_ENDPOINTS=address)
-    with ExitStack() as stack:
-        workers = [stack.enter_context(subprocess.Popen(command, env=environment, **pipes)) for _ in range(3)]
-        assert [worker.stdout.readline() for worker in workers] == ["True\n"] * 3
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_competing_processes_together_get_exactly_the_limit(storage: adapter.KvstoreStorage) -> None:
+    fork = multiprocessing.get_context("fork")
+    ready, admitted = fork.Barrier(3), fork.SimpleQueue()
 
-        for strategy in STRATEGIES:
-            for worker in workers:
-                print(strategy, file=worker.stdin, flush=True)
-            assert sum(int(worker.stdout.readline()) for worker in workers) == 12, strategy
+    def compete() -> None:
+        assert storage.check()
+        for strategy, kind in STRATEGIES.items():
+            ready.wait(timeout=120)
+            with ThreadPoolExecutor(2) as pool:
+                hits = [pool.submit(kind(storage).hit, parse("25/day"), "user", cost=2) for _ in range(8)]
+            admitted.put([strategy] * sum(hit.result() for hit in hits))
+
+    workers = [fork.Process(target=compete, daemon=True) for _ in range(3)]
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+
+    assert [worker.exitcode for worker in workers] == [0, 0, 0]
+    counts = Counter(strategy for _ in range(3 * len(STRATEGIES)) for strategy in admitted.get())
+    assert counts == dict.fromkeys(STRATEGIES, 12)
 
 
 @each_strategy

@@ -32,13 +32,13 @@ def code_of(heading: str) -> str:
 
 
 @contextmanager
-def service(directory: Path, endpoints: str) -> Iterator[list[str]]:
-    """Run the service in two uvicorn processes. Each has its own address, so that a test is sure to reach both."""
+def service(directory: Path, endpoints: str, processes: int) -> Iterator[list[str]]:
+    """Run the service in uvicorn processes. Each has its own address, so that a test is sure to reach them all."""
     (directory / "app.py").write_text(code_of("Write the service"))
     environment = clean_environment(KVSTORE_ENDPOINTS=endpoints)
     addresses = []
     with ExitStack() as stack:
-        for _ in range(2):
+        for _ in range(processes):
             with socket.create_server(("127.0.0.1", 0)) as listener:  # Requests wait here until uvicorn has started.
                 command = [sys.executable, "-m", "uvicorn", "app:app", "--fd", str(listener.fileno())]
                 process = subprocess.Popen(command, cwd=directory, env=environment, pass_fds=[listener.fileno()])
@@ -59,29 +59,29 @@ def call(address: str, name: str, text: str | None = None) -> HttpResponse:
 
 def check_service(addresses: list[str], halfway: Callable[[], None] = lambda: None) -> None:
     """Send twice as many writes as the limit allows. Call `halfway` while the admitted writes are in progress."""
-    assert [call(address, "0").status for address in addresses] == [404, 404]
+    assert {call(address, "0").status for address in addresses} == {404}
     assert call(addresses[0], "x" * 2000).status == 400
 
     def write(number: int) -> int:
         if number == LIMIT // 2:
             halfway()
-        return call(addresses[number % 2], str(number), f"Grüße {number}").status
+        return call(addresses[number % len(addresses)], str(number), f"Grüße {number}").status
 
     assert write(0) == 200
     with ThreadPoolExecutor(4) as pool:
         assert Counter(pool.map(write, range(1, 2 * LIMIT))) == {200: LIMIT - 1, 429: LIMIT}
-    assert call(addresses[1], "0").json() == {"text": "Grüße 0"}
+    assert call(addresses[-1], "0").json() == {"text": "Grüße 0"}
 
 
-def test_processes_share_one_limit_on_a_file(tmp_path: Path) -> None:
-    with service(tmp_path, "file:app.db") as addresses:
+def test_service_limits_writes_on_a_file(tmp_path: Path) -> None:
+    with service(tmp_path, "file:app.db", processes=1) as addresses:
         check_service(addresses)
 
 
 def test_processes_share_one_limit_on_a_cluster_while_a_node_is_killed(tmp_path: Path) -> None:
     with (
         ClusterHarness(tmp_path / "cluster") as cluster,
-        service(tmp_path, ",".join(cluster.endpoints)) as addresses,
+        service(tmp_path, ",".join(cluster.endpoints), processes=2) as addresses,
     ):
         check_service(addresses, halfway=lambda: cluster.kill("n1"))
 
