@@ -16,6 +16,7 @@ from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 import pytest
 
 import kvstore
+from kvstore.integrations.django import KvstoreCache
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.ports import PortBlock
 from tests.support.repository import ROOT
@@ -100,3 +101,9 @@ def test_sessions_and_cache_on_a_cluster_survive_a_killed_node(site: Path, ports
             assert bob("/report") == report
         with kvstore.connect(cluster.endpoints, timeout=30, consistency="strong") as client:
             assert client.count("django-cache/mysite-sessions/") == 2
+
+        cluster.kill("n2")
+        with pytest.raises(kvstore.KvstoreError):  # A weak read would return a value that may be outdated.
+            KvstoreCache(cluster.http_address("n3"), {"KEY_PREFIX": "mysite", "OPTIONS": {"timeout": 0.3}}).get(
+                "visits"
+            )
