@@ -171,6 +171,18 @@ def test_keys_that_are_not_valid_url_paths_are_created_and_deleted(page: Page, c
         assert call_as_root(cluster, "GET", kv_path(key)).status == 404
 
 
+def test_new_key_keeps_the_invisible_characters_of_its_folder(page: Page, cluster: ProxiedCluster) -> None:
+    sign_in(page)
+    page.goto("/ui#new?" + urlencode({"prefix": "two\nlines/"}))
+    page.get_by_label("Key", exact=True).press("End")
+    page.keyboard.insert_text("a ")
+    page.get_by_label("Load a file").set_input_files({"name": "f", "mimeType": "text/plain", "buffer": b"loaded"})
+    expect(page.get_by_label("Value")).to_have_value("loaded")
+    click(page, "Save")
+    expect(page.locator("h2.key")).to_have_text(r"two\u{a}lines/a\u{20}")
+    assert stored(cluster, "two\nlines/a ").body == b"loaded"
+
+
 def test_editing_changes_only_what_the_user_changed(page: Page, cluster: ProxiedCluster) -> None:
     document = b'{"id":12345678901234567890,"price":1.10,"note":"a, \\"b\\": {}","tags":[]}'
     until_ok(lambda: call_as_root(cluster, "PUT", kv_path("edit/json", ttl="1h"), document))
@@ -223,8 +235,10 @@ def test_conflict_keeps_the_stored_value_and_the_text_of_the_user(page: Page, cl
     click(page, "Save")
     expect(card(page, "Conflict: the key was changed").locator("pre")).to_have_text("3")
     follow(page, "Keys")
+    page.context.set_offline(True)
     page.go_back()
     expect(page.get_by_label("Value")).to_have_value("2")
+    page.context.set_offline(False)
     assert stored(cluster, "edit/shared").body == b"3"
     click(page, "Overwrite with my changes")
     expect(page.get_by_role("status")).to_have_text("Saved.")

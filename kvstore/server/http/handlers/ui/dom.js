@@ -26,10 +26,13 @@ export const alertCard = (title, ...body) => Object.assign(card("bad", title, bo
 export const pageUrl = (page, query) => `#${page}?${new URLSearchParams(query)}`;
 export const link = (page, query, ...children) => h("a", { href: pageUrl(page, query) }, children);
 
-/** Show untrusted text, such as a key. Invisible and text-direction characters are shown as escape sequences. */
-export function literal(text) {
-  return h("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, (character) => `\\u{${character.codePointAt(0).toString(16)}}`));
-}
+const escaped = (character) => `\\u{${character.codePointAt(0).toString(16)}}`;
+
+/** Show untrusted text, such as a value. Invisible and text-direction characters are shown as escape sequences. */
+export const literal = (text) => h("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, escaped));
+
+/** Show a key's name. Unusual spaces and a space at either end are escaped too, so that similar keys look different. */
+export const keyName = (name) => literal(name.replace(/^ | $|[^\S ]/g, escaped));
 
 export function form(submit, ...children) {
   const onsubmit = (event) => {

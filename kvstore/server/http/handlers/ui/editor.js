@@ -20,13 +20,13 @@ addEventListener("beforeunload", (event) => drafts.size && event.preventDefault(
  */
 export function editor(key, entry) {
   const page = location.hash;
-  const name = input({ value: key, required: true });
+  const name = nameField(key);
   const value = valueField(entry?.bytes ?? new Uint8Array());
   const type = input({ value: entry?.content_type ?? "", placeholder: "Text or JSON, as detected" });
   const ttl = expiryField(entry);
   const feedback = h("div", {});
   const controls = h("fieldset", {});
-  const targetKey = () => (entry ? key : name.value);
+  const targetKey = () => (entry ? key : name.key());
 
   /** Return the write. Whatever the user did not change is taken from `base`, the version that the write replaces. */
   const operation = (base) => {
@@ -67,9 +67,17 @@ export function editor(key, entry) {
   };
   const settings = row(field("Content type", type), ttl.element);
   const actions = row(h("button", { className: "primary" }, "Save"), button("Cancel", () => finish({})));
-  controls.append(entry ? "" : row(field("Key", name)), value.element, settings, actions);
+  controls.append(entry ? "" : row(name.element), value.element, settings, actions);
   const form = h("form", { className: "editor", onsubmit, oninput: () => drafts.set(page, form) }, controls, feedback);
   return form;
+}
+
+/** Create the control for a new key's name. An input drops line breaks, so it shows those of `prefix` as symbols. */
+function nameField(prefix) {
+  const shown = prefix.replaceAll("\r", "␍").replaceAll("\n", "␊");
+  const name = input({ value: shown, required: true });
+  const key = () => (name.value.startsWith(shown) ? prefix + name.value.slice(shown.length) : name.value);
+  return { element: field("Key", name), key };
 }
 
 function detectType(bytes) {
@@ -106,12 +114,17 @@ function valueField(stored) {
   };
   file.onchange = async () => {
     const [chosen] = file.files;
-    if (chosen?.size > FILE_BYTES_MAX) {
-      hint.textContent = `Too large: the file has ${size(chosen.size)}, and was not loaded.`;
-    } else if (chosen) {
+    if (!chosen) return;
+    file.setCustomValidity("The file is still being loaded."); // Saving now would store the previous value.
+    try {
+      if (chosen.size > FILE_BYTES_MAX) throw new Error(`It has ${size(chosen.size)}, which is too large.`);
       load(new Uint8Array(await chosen.arrayBuffer()));
       isFromFile = true;
+    } catch (error) {
+      file.value = "";
+      hint.textContent = `The file was not loaded. ${error.message}`;
     }
+    file.setCustomValidity("");
   };
   load(stored);
   return {

@@ -1,7 +1,7 @@
 // Lists one folder of keys, with the start of each value. A folder is a key prefix that ends with a slash.
 
 import { get, timeout } from "./api.js";
-import { card, h, link, literal, note, p, row, table } from "./dom.js";
+import { card, h, keyName, link, literal, note, p, row, table } from "./dom.js";
 import { expiry, size } from "./format.js";
 import { readKeys } from "./store.js";
 import { textOf } from "./value.js";
@@ -61,7 +61,7 @@ async function updatePreviews(previews, items, consistency) {
 }
 
 function itemRow(item, folder, preview) {
-  const name = literal(item.key.slice(folder.length) || item.key);
+  const name = keyName(item.key.slice(folder.length) || item.key);
   if (item.is_prefix) return [link("keys", { prefix: item.key }, h("b", {}, name)), quiet("folder"), null, null];
   return [link("key", { key: item.key }, name), previewCell(item, preview), size(item.size), expiry(item.expires_in)];
 }

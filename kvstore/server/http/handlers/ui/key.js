@@ -1,7 +1,7 @@
 // The pages that show, edit, delete and create one key. They do not refresh, so the user acts on what is shown.
 
 import { may } from "./api.js";
-import { alertCard, button, card, code, h, link, literal, note, p, pageUrl, propertyList, row } from "./dom.js";
+import { alertCard, button, card, code, h, keyName, link, literal, note, p, pageUrl, propertyList, row } from "./dom.js";
 import { drafts, editor } from "./editor.js";
 import { breadcrumbs, folderOf } from "./folders.js";
 import { expiry, size } from "./format.js";
@@ -23,6 +23,7 @@ export function keyPage({ key = "" }, caller) {
   const page = location.hash;
   const content = h("div", {}, note("Loading…"));
   const show = (...children) => content.replaceChildren(h("div", {}, children));
+  const showDraft = () => show(note("These changes are not saved yet."), drafts.get(page));
 
   const edit = (entry) => {
     show(editor(key, entry));
@@ -51,11 +52,13 @@ export function keyPage({ key = "" }, caller) {
     );
   const load = async (message) => {
     try {
-      const entry = await readKey(key);
-      if (drafts.has(page)) return show(note("These changes are not saved yet."), drafts.get(page));
+      // Unsaved text is shown without a request, so that the user can still copy it while the node is down.
+      const entry = drafts.has(page) || (await readKey(key));
+      if (drafts.has(page)) return showDraft();
       const create = may(caller, "write", key) && p(link("new", { prefix: key }, "Create it"));
       show(message, entry ? [actions(entry), details(entry)] : card("", "The key does not exist", create));
     } catch (problem) {
+      if (drafts.has(page)) return showDraft();
       show(message, card("bad", "Cannot read the key", p(problem.message), button("Try again", reload)));
     }
   };
@@ -66,7 +69,7 @@ export function keyPage({ key = "" }, caller) {
   );
   load();
   const replicas = p(link("replicas", { key }, "Compare its replicas"));
-  return [breadcrumbs(folderOf(key)), h("h2", { className: "key" }, literal(key)), content, replicas];
+  return [breadcrumbs(folderOf(key)), h("h2", { className: "key" }, keyName(key)), content, replicas];
 }
 
 function details(entry) {

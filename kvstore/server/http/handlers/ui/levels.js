@@ -51,6 +51,7 @@ export function levelsPage(_, caller) {
     live("Members", memberStatus),
     token.get() && note("A node that cannot reach a majority accepts only the root token, at any consistency level."),
     form(() => {}, field("Key", key), field("Value", value)),
+    note("Write and Delete change this key at once, without a conflict check. Do not use a key that you need."),
     cards(Object.entries(LEVELS).map(levelCard)),
     [latest, heading("Results"), results],
     [heading("What each replica stores"), replicas],
