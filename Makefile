@@ -15,9 +15,9 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
 
-# Three test processes suit two cores, because many tests wait for real nodes and use little CPU.
+# Four test processes suit two cores, because many tests wait for real nodes or the disk and use little CPU.
 test: $(VENV)/.develops
-	@$(BIN)/python -m pytest -n 3 --dist worksteal
+	@$(BIN)/python -m pytest -n 4 --dist worksteal
 
 lint: $(VENV)/.develops
 	$(BIN)/ruff check .

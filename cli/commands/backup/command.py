@@ -7,14 +7,17 @@ from pathlib import Path
 
 import click
 
+from kvstore.api.durations import parse_duration
 from kvstore.cli.common.backup_keys import encryption_key_option, load_encryption_key
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, NewPath, common_options, option
+from kvstore.cli.common.options import NewPath, ParsedType, common_options, option
 from kvstore.cli.common.output import note
 
 DEFAULT_KEEP = 7
 """The default number of backups to keep in a directory, which is a week of daily backups."""
 _EXISTING_PATH = click.Path(exists=True, path_type=Path)
+INTERVAL = ParsedType("duration", parse_duration)
+"""The interval needs a unit. If `--every 24` meant seconds, it would rotate a week of backups away in minutes."""
 
 
 @click.command("backup")
@@ -32,7 +35,7 @@ _EXISTING_PATH = click.Path(exists=True, path_type=Path)
     help="Write a timestamped backup into this directory, and delete old backups there.",
 )
 @option("--keep", type=click.IntRange(1), help=f"Number of backups to keep with --to. [default: {DEFAULT_KEEP}]")
-@option("--every", type=DURATION, help="With --to, keep running and take a backup at this interval, such as 6h or 1d.")
+@option("--every", type=INTERVAL, help="With --to, keep running and take a backup at this interval, such as 6h or 1d.")
 @encryption_key_option
 @common_options
 @click.pass_obj

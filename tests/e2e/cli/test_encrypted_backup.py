@@ -80,6 +80,7 @@ def test_rotation_keeps_backups_that_have_another_key(source: Cli, tmp_path: Pat
     unencrypted = Path(source(*rotate).json()["file"])
     old = Path(source(*rotate, OPTION, old_key).json()["file"])
     assert_rejected(source(*rotate), "Missing encryption key")
+    assert_rejected(source(*rotate, "--every", "24"), "a number and a unit")
     assert_rejected(source(*rotate, "--every", "1d"), "Missing encryption key")
 
     results = [source(*rotate, OPTION, key) for _ in range(2)]
