@@ -21,7 +21,9 @@ SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin")
 TIMEOUT_S = 20.0
 SQLITE_MIN = (3, 31)
 """The oldest SQLite version that a node accepts."""
-ROUNDS = 25
+PASSES = 8
+"""The interpreters take turns this often, because the speed of a shared machine changes from moment to moment."""
+ROUNDS = 6
 CALLS = 10_000
 
 
@@ -100,13 +102,17 @@ def main() -> None:
     except ImportError:  # Let a later step report what this interpreter lacks.
         print(sys.executable)
         return
-    chosen = sys.executable
-    best_s = float("inf")
-    for path in other_interpreters():
-        found = measure_interpreter(path)
-        if found is not None and found[1] == own_abi and found[0] < min(best_s, FASTER_RATIO * own_s):
-            chosen = path
-            best_s = found[0]
+    times_s = dict.fromkeys(other_interpreters(), float("inf"))
+    for _ in range(PASSES):
+        for path in list(times_s):
+            found = measure_interpreter(path)
+            if found is None or found[1] != own_abi:
+                del times_s[path]
+            else:
+                times_s[path] = min(times_s[path], found[0])
+                own_s = min(own_s, benchmark_s())
+    best_s, fastest = min(((time_s, path) for path, time_s in times_s.items()), default=(own_s, sys.executable))
+    chosen = fastest if best_s < FASTER_RATIO * own_s else sys.executable
     if chosen != sys.executable:
         print(
             f"{chosen} is {own_s / best_s:.1f} times as fast as {sys.executable}, so the environment will use it. "

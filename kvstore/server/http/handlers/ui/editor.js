@@ -142,7 +142,7 @@ function expiryField(entry) {
   const timeField = Object.assign(field("Time to live", time), { hidden: true });
   mode.onchange = () => (timeField.hidden = mode.value !== "after");
   const fields = (base) => {
-    if (mode.value === "after") return { ttl: time.value.trim().replace(/^\d+$/, "$&s") };
+    if (mode.value === "after") return { ttl: time.value.trim().replace(/^\d+(\.\d+)?$/, "$&s") };
     if (mode.value === "keep" && !base && "expires_in" in entry) {
       throw new Error("The key no longer exists, so its expiry cannot be kept. Choose a new expiry, and save again.");
     }

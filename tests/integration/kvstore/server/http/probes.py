@@ -9,8 +9,11 @@ from typing import Any
 
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 
-BELOW_HTTP = ("kvstore.cluster", "kvstore.storage", "tests.support.memory_engine")
-"""The packages whose tasks record_tasks ignores, because they are not part of the HTTP server."""
+BELOW_HTTP = ("kvstore.cluster", "kvstore.storage", "tests.support.memory_engine", "kvstore.server.http.slow_requests")
+"""The packages whose tasks record_tasks ignores, because they do not serve a request.
+
+The last one starts a task only if the machine is slow.
+"""
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:
