@@ -18,8 +18,8 @@ ABI = f"{sysconfig.get_config_var('SOABI')} {sys.platform}"
 
 
 def choose_python(*directories: Path) -> tuple[str, str]:
-    """Run the script with these directories first in PATH. Return the chosen interpreter and the script's stderr."""
-    path = os.pathsep.join([*map(str, directories), os.environ["PATH"]])
+    """Run the script with these directories as PATH, if any. Return the chosen interpreter and its stderr."""
+    path = os.pathsep.join(map(str, directories)) or os.environ["PATH"]
     run = subprocess.run(
         [sys.executable, str(SCRIPT)], env={**os.environ, "PATH": path}, capture_output=True, text=True, check=True
     )

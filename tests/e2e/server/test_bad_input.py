@@ -227,10 +227,10 @@ def read_all(peer: socket.socket) -> bytes:
     ("noise", "reason"),
     [
         ((4 * 2**30 - 1).to_bytes(4, "big") + b"x" * 1000, "frame of 4294967295 bytes"),
-        (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "frame of"),
+        (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "an HTTP request was sent to the peer port"),
         (b"\x00\x00\x00\x04\xff\xff\xff\xff", "closed a peer connection"),
         (b"\x00\x00\x00\x00", "closed a peer connection"),
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "frame of"),
+        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "the caller uses TLS"),
     ],
 )
 def test_garbage_on_the_peer_port_closes_the_connection_and_is_logged(

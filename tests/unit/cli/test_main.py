@@ -180,8 +180,8 @@ def test_command_of_another_store_is_a_usage_error_that_names_the_equivalent(
     assert hint in capsys.readouterr().err
 
 
-def test_every_duration_option_takes_a_number_as_seconds() -> None:
-    types = {option.type for command in commands().values() for option in command.params}
+def test_every_duration_option_except_the_backup_interval_takes_a_number_as_seconds() -> None:
+    types = {option.type for command in commands().values() for option in command.params if option.name != "every"}
     durations = [kind for kind in types if kind.name == "duration"]
     assert {(kind.convert("30", None, None), kind.convert("1.5", None, None)) for kind in durations} == {(30, 1.5)}
 

@@ -17,7 +17,7 @@ class FakeNodes:
     endpoint_at = Nodes.endpoint_at
 
     def __init__(self, endpoints: tuple[str, ...], nodes: dict[str, str]) -> None:
-        self.endpoints = endpoints
+        self.endpoints = self._configured = endpoints
         self.nodes = nodes
         self.requested: list[str] = []
 
