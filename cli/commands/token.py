@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.api.durations import duration_text
+from kvstore.api.durations import duration_text, parse_seconds
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
@@ -30,7 +30,6 @@ from kvstore.cli.common.options import (
     connection_options,
     option,
     output_option,
-    parse_seconds,
 )
 from kvstore.cli.common.output import escape_unprintable, note, show_fields, show_rows, wants_json
 from kvstore.cli.common.signals import track_change

@@ -9,8 +9,9 @@ import click
 from click.core import ParameterSource
 from msgspec import UNSET, UnsetType
 
+from kvstore.api.durations import parse_seconds
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option, parse_seconds
+from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option
 from kvstore.cli.common.output import note
 from kvstore.values import Fence
 

@@ -11,6 +11,7 @@ import sys
 
 import click
 
+from kvstore.api.durations import parse_seconds
 from kvstore.cli.common.options import (
     DURATION,
     KEY,
@@ -18,7 +19,6 @@ from kvstore.cli.common.options import (
     ParsedType,
     combine_options,
     option,
-    parse_seconds,
     store_options,
     timeout_option,
 )

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from kvstore.api.durations import parse_duration
+from kvstore.api.durations import parse_seconds
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import SOURCE_PRECEDENCE, TOKEN_EXPOSURE, CliOptions
 from kvstore.cli.common.output import note
@@ -216,16 +216,6 @@ def _parse_replica_count(text: str) -> int | str:
     if text not in {"one", "quorum", "all"} and not re.fullmatch(r"[0-9]{1,4}", text):
         raise ValueError(f"{text!r} is not a valid number of replicas; use a number such as 2, or one, quorum or all")
     return int(text) if text.isdigit() else text
-
-
-def parse_seconds(text: str) -> float:
-    """Parse a duration such as `5m`, or a number of seconds such as `30`. Raises ValueError if the text is neither."""
-    try:
-        return parse_duration(text + "s" if text[-1:].isdigit() else text)
-    except ValueError:
-        raise ValueError(
-            f"{text!r} is not a duration; use a number of seconds, or a number and a unit, such as 250ms, 2s or 1m"
-        ) from None
 
 
 DURATION = ParsedType("duration", parse_seconds)

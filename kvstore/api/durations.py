@@ -18,6 +18,16 @@ def parse_duration(text: str) -> float:
     return float(parts[1]) * UNIT_SECONDS[parts[2]]
 
 
+def parse_seconds(text: str) -> float:
+    """Parse a duration such as `5m`, or a number of seconds such as `30`. Raises ValueError if the text is neither."""
+    try:
+        return parse_duration(text + "s" if text[-1:].isdigit() else text)
+    except ValueError:
+        raise ValueError(
+            f"{text!r} is not a duration; use a number of seconds, or a number and a unit, such as 250ms, 2s or 1m"
+        ) from None
+
+
 def shortest_duration_text(seconds: float) -> str:
     """Format a duration for people, in the largest unit that gives a whole number, such as `7d`."""
     ms = round(seconds * 1000)

@@ -25,7 +25,7 @@ import orjson
 from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
-from kvstore.api.durations import parse_duration
+from kvstore.api.durations import parse_seconds
 from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
@@ -116,7 +116,10 @@ def to_seconds(name: str, argument: object) -> float:
     if isinstance(argument, timedelta):
         argument = argument.total_seconds()
     elif isinstance(argument, str):
-        argument = _parse_seconds(name, argument)
+        try:
+            argument = parse_seconds(argument.strip())
+        except ValueError as error:
+            raise _invalid_argument(name, str(error)) from None
     if isinstance(argument, bool) or not hasattr(argument, "__float__"):
         raise TypeError(
             f'Invalid {name}: it must be a number of seconds, a timedelta or text such as "5m", '
@@ -126,15 +129,6 @@ def to_seconds(name: str, argument: object) -> float:
     if not seconds > -math.inf:
         raise _invalid_argument(name, f"{argument} is not a number of seconds")
     return seconds
-
-
-def _parse_seconds(name: str, text: str) -> float:
-    text = text.strip()
-    try:
-        return parse_duration(f"{text}s" if text[-1:].isdigit() else text)
-    except ValueError:
-        reason = f"{text!r} is not a duration; use seconds, or a number and a unit such as 250ms, 5m, 2h or 7d"
-        raise _invalid_argument(name, reason) from None
 
 
 def ttl_seconds(operation: Put | AtomicUpdate) -> float | None:

@@ -192,7 +192,8 @@ class Loader:
         progress.print_line(escape_unprintable(f"import: skipped {error.position}: {error}"))
 
     def _show(self, client: AsyncClient | None, progress: ProgressDisplay, *, is_done: bool) -> None:
-        text = f"import: {self.stored:,} records {'written' if client else 'checked'}"
+        noun = "record" if self.stored == 1 else "records"
+        text = f"import: {self.stored:,} {noun} {'written' if client else 'checked'}"
         size = self._source.size
         if is_done:
             progress.show(text, 1, 1)
