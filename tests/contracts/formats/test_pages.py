@@ -1,0 +1,36 @@
+"""Clients and nodes of different releases must read each other's MessagePack pages of listings and snapshots."""
+
+from __future__ import annotations
+
+from msgspec import msgpack
+
+from kvstore.api.list_pages import PackedPage
+from kvstore.api.snapshot_pages import SnapshotPage
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.storage.live_row import LiveRow
+
+
+def test_pinned_listing_page_is_read_and_written() -> None:
+    pinned = bytes.fromhex("83a4726f77739196c4016b07c40176aa746578742f706c61696e0901a46e657874a16ba66e6f775f6d7305")
+    page = PackedPage(
+        [LiveRow(key=b"k", version=7, size=1, content_type="text/plain", value=b"v", expires_at_ms=9)],
+        next="k",
+        now_ms=5,
+    )
+    assert msgpack.decode(pinned, type=PackedPage) == page
+    assert msgpack.encode(page) == pinned
+
+
+def test_pinned_snapshot_page_is_read_and_written() -> None:
+    pinned = bytes.fromhex(
+        "84a7656e74726965739196c4016b07c40176aa746578742f706c61696e09c0a46e657874c4016ba676616c75657301a56c61"
+        "636b7391a56c6f636b73"
+    )
+    page = SnapshotPage(
+        [SnapshotEntry(key=b"k", version=7, content_type="text/plain", value=b"v", expires_at_ms=9)],
+        next=b"k",
+        values=1,
+        lacks=["locks"],
+    )
+    assert msgpack.decode(pinned, type=SnapshotPage) == page
+    assert msgpack.encode(page) == pinned
