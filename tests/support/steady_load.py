@@ -127,11 +127,18 @@ class SteadyLoad:
                 try:
                     response = send(consistency=level, timeout=f"{TIMEOUT_S:g}s")
                 except NoResponse:
-                    if time.monotonic() - checked_s > NOTICE_S:  # The readiness check is outdated on a busy machine.
+                    if _is_outdated(checked_s):
                         return
                     raise
+                if response.status == 503 and "kv-stopping" in response.headers and _is_outdated(checked_s):
+                    return
                 if response.status not in {200, 404}:
                     raise RequestFailed(f"{key}: {response}")
+
+
+def _is_outdated(checked_s: float) -> bool:
+    """Return True if the node's whole notice period may have passed since a readiness check began at this time."""
+    return time.monotonic() - checked_s > NOTICE_S
 
 
 def _is_ready(client: Client) -> bool:

@@ -49,7 +49,8 @@ NOTICE_S = 0.3
 """How long a node keeps serving after it announces its shutdown. Each further request for keys or locks restarts this
 period.
 
-The client library trusts for less than this time that a node is still up, so it never writes to a closing connection.
+The client library trusts for less than this time that a node is still up, and that it accepts new connections
+(kvstore/backends/cluster/transport/open_ports.py). A slower client gets a 503 response (connections/idle_shutdown.py).
 """
 NOTICE_SHARE = 0.1
 """After a node announces its shutdown, new requests can keep it serving for at most this fraction of the graceful
@@ -183,7 +184,7 @@ class HttpServer:
         self.service.overload.waiters.is_stopping = True
         self.service.locks.stop_waiting()
         self._streams.stop()
-        self._listener.close_idle(keep_new=True)
+        self._listener.close_idle(keep_expected=True)
         await sockets.accept_backlog_and_close(self._protocol_factory)
         # A socket that was accepted in this event loop iteration becomes a connection only in a later one.
         await asyncio.sleep(NEW_CONNECTION_POLL_S)

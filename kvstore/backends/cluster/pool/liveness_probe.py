@@ -128,17 +128,19 @@ class LivenessProbe:
         return node.probe_task
 
     @asynccontextmanager
-    async def monitoring(self, endpoint: str, on_suspect: Callable[[], None] | None = None) -> AsyncIterator[None]:
+    async def monitoring(
+        self, endpoint: str, on_suspect: Callable[[], None] | None, keep_waiting: Callable[[], bool]
+    ) -> AsyncIterator[None]:
         """Probe a node while the `async with` block runs, and end the block with TimeoutError if the node is
         unresponsive.
 
         If `on_suspect` is given, it is called as soon as the node may be down, and the block continues until the node
-        has been silent for LOCK_WAIT_SILENCE_S_MAX.
+        has been silent for LOCK_WAIT_SILENCE_S_MAX. A failed probe is ignored if `keep_waiting` returns True.
         """
         loop = asyncio.get_running_loop()
         monitors = list[asyncio.Task[None]]()
         async with asyncio.timeout(None) as timeout:
-            monitor = partial(self._monitor, endpoint, timeout, on_suspect)
+            monitor = partial(self._monitor, endpoint, timeout, on_suspect, keep_waiting)
             timer = loop.call_later(QUIET_S, lambda: monitors.append(loop.create_task(monitor())))
             try:
                 yield
@@ -147,12 +149,19 @@ class LivenessProbe:
                 for task in monitors:
                     task.cancel()
 
-    async def _monitor(self, endpoint: str, timeout: asyncio.Timeout, on_suspect: Callable[[], None] | None) -> None:
+    async def _monitor(
+        self,
+        endpoint: str,
+        timeout: asyncio.Timeout,
+        on_suspect: Callable[[], None] | None,
+        keep_waiting: Callable[[], bool],
+    ) -> None:
         loop = asyncio.get_running_loop()
         node = self._nodes[endpoint]
         while not self._is_closed:
             is_alive = await self.check(endpoint, on_suspect) is None
-            if not is_alive and (on_suspect is None or loop.time() - node.last_response_s > LOCK_WAIT_SILENCE_S_MAX):
+            may_give_up = on_suspect is None or loop.time() - node.last_response_s > LOCK_WAIT_SILENCE_S_MAX
+            if not is_alive and may_give_up and not keep_waiting():
                 timeout.reschedule(loop.time())
                 return
             await asyncio.sleep(node.last_response_s + PROBE_INTERVAL_S - loop.time() if is_alive else PROBE_INTERVAL_S)

@@ -22,6 +22,7 @@ from kvstore.backends.cluster.pool.request_ids import RequestIds
 from kvstore.backends.cluster.transport.blocking import BlockingPool
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
@@ -73,6 +74,8 @@ class NodePool:
         """
         self.stopping: set[str] = set()
         """The endpoints whose last response said that the node is shutting down."""
+        self._was_refused: dict[str, bool] = {}
+        """Whether each endpoint refused the connection of its last probe."""
         self._contended_until_s: dict[str, float] = {}
         self.keyless_until_s: dict[tuple[object, ...], float] = {}
         """For each endpoint and kind of write that rejected a generated idempotency key, when to try sending one again.
@@ -109,7 +112,7 @@ class NodePool:
         self.loop = asyncio.get_running_loop()
         self.liveness = LivenessProbe(self._probe)
         self.ids = RequestIds()
-        self.pipeline = Pipeline(addresses, credentials, self.ids.note_time)
+        self.pipeline = Pipeline(addresses, credentials, self.ids.note_time, OpenPorts(lambda: len(self.endpoints) > 1))
         self.connections.open(self.pipeline)
         self.connections.add_close_callback(self.pipeline.close)
         self.blocking = BlockingPool(addresses, credentials, self.pipeline)
@@ -191,6 +194,13 @@ class NodePool:
         if self._router is not None:
             self._router.note_failure(endpoint)
 
+    def may_be_draining(self, endpoint: str) -> bool:
+        """Return True if the node may have closed its port for a shutdown, and still be finishing its requests.
+
+        If the node's process had ended instead, its machine would have closed the connections of those requests too.
+        """
+        return endpoint in self.stopping or self._was_refused.get(endpoint, False)
+
     def _note_stopping(self, response: NodeResponse) -> None:
         if "KV-Stopping" in response.headers:
             self.stopping.add(response.endpoint)
@@ -206,6 +216,7 @@ class NodePool:
         """
         headers = {} if self.follower is None else {IDENTIFY: "true"}
         response = None
+        is_refused = False
         try:
             sent_s = self.loop.time()
             response = await self.connections.send(endpoint, "GET", LIVE, timeout_s, headers=headers, with_token=False)
@@ -214,10 +225,12 @@ class NodePool:
         except ReadFailed as error:
             return str(error) if isinstance(error, ReadTimedOut) else None
         except NoNodeReachable as error:
+            is_refused = isinstance(error.__cause__, ConnectionRefusedError)
             # A node at its connection limit closes new connections, but is alive. A permanent error, such as a wrong
             # address, is left for the real request to report.
             return None if {"is_there", "is_lasting"} & set(error.fields) else str(error)
         finally:
+            self._was_refused[endpoint] = is_refused
             if self.follower is not None:
                 self.follower.note_probe(endpoint, None if response is None else response.headers)
         return None

@@ -6,7 +6,8 @@ retry_policy.py decides what may follow a failure. This module handles nodes tha
 - A wait for a lock is also sent to the next node once its node is suspected to be down. Each attempt has its own lock
   token, and a token whose response was lost is released.
 - Any other write waits for as long as its node responds to probes (pool/liveness_probe.py). If there are several nodes,
-  the write is only sent to a node that has just responded and is not shutting down.
+  the write is only sent to a node that has just responded and is not shutting down. A write that cannot be
+  retried also waits for a node that has closed its port to shut down, because that node finishes its requests.
 
 If a node cannot accept an idempotency key that the client generated, the write goes to that node without a key.
 """
@@ -372,11 +373,16 @@ class RequestAttempts:
             raise NoNodeReachable(reason)
         if self._first_exchange is None and endpoint in self._pool.stopping:
             raise NoNodeReachable("the node is shutting down")
+        on_suspect = None if silence is None else lambda: _signal_silence(silence)
         try:
-            async with liveness.monitoring(endpoint, None if silence is None else lambda: _signal_silence(silence)):
+            async with liveness.monitoring(endpoint, on_suspect, lambda: self._waits_for_shutdown(endpoint)):
                 return await self._send(endpoint, token, deadline_s)
         except TimeoutError as error:
             raise OutcomeUnknown("the node stopped responding") from error
+
+    def _waits_for_shutdown(self, endpoint: str) -> bool:
+        """Return True if only this node can report the write's outcome, and the node may be shutting down."""
+        return self._policy.key is None and not self._request.may_repeat and self._pool.may_be_draining(endpoint)
 
     async def _send(self, endpoint: str, token: str, deadline_s: float) -> NodeResponse:
         """Send one attempt, or continue the attempt that _try_fast_path() started."""

@@ -18,6 +18,7 @@ import aiohttp
 from yarl import URL
 
 from kvstore.api.shared_calls import Call
+from kvstore.api.user_agent import USER_AGENT
 from kvstore.backends.cluster.transport.connection_errors import (
     CLOSED_BEFORE_REQUEST,
     NOT_HTTP,
@@ -52,6 +53,7 @@ class AiohttpSession:
         self._session = aiohttp.ClientSession(
             connector=_Connector(),
             cookie_jar=aiohttp.DummyCookieJar(),
+            headers={"User-Agent": USER_AGENT},
             auto_decompress=False,
             middlewares=(_send_once,),
         )

@@ -43,9 +43,11 @@ _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 class BlockingConnection:
     """A socket on which one thread at a time sends a request and waits for the response."""
 
-    def __init__(self, endpoint: str, connected: socket.socket) -> None:
+    def __init__(self, endpoint: str, connected: socket.socket, *, is_accepted: bool) -> None:
         self.endpoint = endpoint
         self.socket = connected
+        self.is_accepted = is_accepted
+        """Whether the node is certain to respond on this connection even if it shuts down. See open_ports.py."""
         self.host = urlsplit(endpoint).netloc
         self.last_used_s = time.monotonic()
         self.poll = select.poll()
@@ -79,10 +81,11 @@ class BlockingPool:
             self.pipeline.resolve_soon(endpoint)
             return None
         try:
-            return BlockingConnection(endpoint, self._connect(endpoint, address))
+            connected = self._connect(endpoint, address)
         except (OSError, ValueError):  # The event loop tries again, and reports the error.
             self._not_before_s[endpoint] = time.monotonic() + RECONNECT_S
             return None
+        return BlockingConnection(endpoint, connected, is_accepted=self.pipeline.open_ports.is_open(endpoint))
 
     def put_back(self, connection: BlockingConnection) -> None:
         """Keep a connection for the next request, or close it if the endpoint already has an idle connection."""
@@ -135,6 +138,9 @@ class BlockingExchange:
     def send_and_wait(self) -> ExchangeResult:
         """Send the request, and block until the response is complete or SLOW_S has passed."""
         connection = self.connection
+        if not connection.is_accepted and self._pool.pipeline.open_ports.needs_accepted_connection(self.call):
+            self._finish(Pending.NOT_SENT, is_reusable=False)
+            return self._outcome
         self._unsent = encode_request(self.call, connection.host, self._pool.credentials.headers())
         connection.last_used_s = time.monotonic()
         deadline_s = connection.last_used_s + SLOW_S
@@ -174,6 +180,9 @@ class BlockingExchange:
             self._unsent = self._unsent[self.connection.socket.send(self._unsent) :]
         except _WOULD_BLOCK:
             return
+        except (ConnectionError, ssl.SSLEOFError):  # A node does not run a request that it has not received in full.
+            self._finish(Pending.NOT_SENT, is_reusable=False)
+            return
         except OSError as error:
             self._handle_socket_error(error)
             return
@@ -198,6 +207,8 @@ class BlockingExchange:
         if parser.is_complete:
             now_s = time.monotonic()
             self._pool.pipeline.on_response(self.endpoint, parser.headers, now_s - self.connection.last_used_s)
+            self._pool.pipeline.open_ports.note_response(self.endpoint, parser.headers, self.connection.last_used_s)
+            self.connection.is_accepted = True
             self.connection.last_used_s = now_s
             response = NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
             self._finish(response, is_reusable=parser.is_reusable and not self._unsent)

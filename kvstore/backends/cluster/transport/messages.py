@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from kvstore.api.shared_calls import Call
+from kvstore.api.user_agent import USER_AGENT
 from kvstore.errors import KvstoreError
 
 READ_METHODS = frozenset({"GET", "HEAD"})
@@ -48,7 +49,7 @@ ExchangeResult = NodeResponse | KvstoreError | Pending
 
 def encode_request(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
     """Encode an HTTP/1.1 request. The caller has checked that its target and headers need no escaping."""
-    header_section = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: kvstore-python\r\n"
+    header_section = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: {USER_AGENT}\r\n"
     for name, value in ({**credentials, **call.headers} if credentials else call.headers).items():
         header_section += f"{name}: {value}\r\n"
     header_section += "\r\n" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n\r\n"

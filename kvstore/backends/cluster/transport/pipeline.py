@@ -23,10 +23,12 @@ from urllib.parse import urlsplit
 import aiohappyeyeballs
 
 from kvstore.api import shared_calls
+from kvstore.api.paths import LIVE
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.transport.connection_errors import connect_error
+from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, connect_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import NodeResponse, Pending
+from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline_connection import Exchange, OnResponse, PipelineConnection, resolve_all
 from kvstore.backends.cluster.transport.sockets import (
     FAILOVER_CONNECT_TIMEOUT_S,
@@ -35,7 +37,7 @@ from kvstore.backends.cluster.transport.sockets import (
     port_of,
 )
 from kvstore.backends.credentials import Credentials
-from kvstore.errors import KvstoreError, NoNodeReachable
+from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed
 
 SHARED_CALLS_MAX = 32
 """The maximum number of client calls that are combined into one HTTP request.
@@ -57,10 +59,17 @@ class Pipeline:
     loop.
     """
 
-    def __init__(self, addresses: KnownAddresses, credentials: Credentials, on_response: OnResponse) -> None:
+    def __init__(
+        self,
+        addresses: KnownAddresses,
+        credentials: Credentials,
+        on_response: OnResponse,
+        open_ports: OpenPorts | None = None,
+    ) -> None:
         self._addresses = addresses
         self._credentials = credentials
         self.on_response = on_response
+        self.open_ports = open_ports or OpenPorts()
         self.loop = asyncio.get_running_loop()
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         """All connections read into this buffer, and copy their bytes out at once."""
@@ -99,8 +108,36 @@ class Pipeline:
         if self.is_closed:
             raise RuntimeError("this client is closed")
         deadline_s = self.loop.time() + timeout_s
-        connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, deadline_s, connect_s)
-        exchange = Exchange(endpoint, call, self.loop.create_future())
+        while True:
+            connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, deadline_s, connect_s)
+            if self._may_carry(connection, call):
+                break
+            if not await self._probe_new_connection(connection, deadline_s):
+                connection = await self._connect_by_name(endpoint, deadline_s, connect_s)
+                break
+        return await self._send_on(connection, call, deadline_s)
+
+    def _may_carry(self, connection: PipelineConnection, call: Call) -> bool:
+        return connection.is_accepted or not self.open_ports.needs_accepted_connection(call)
+
+    async def _probe_new_connection(self, connection: PipelineConnection, deadline_s: float) -> bool:
+        """Make sure that the node has accepted a connection, and put the connection into the pool.
+
+        Return False if the endpoint, such as a proxy, closes its connections after each response. Raise NoNodeReachable
+        if the node is shutting down or does not respond.
+        """
+        try:
+            response = await self._send_on(connection, Call("GET", LIVE, {}, b""), deadline_s)
+        except ReadFailed as error:
+            raise NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True) from error
+        except TimeoutError as error:
+            raise NoNodeReachable("timeout before the request was sent") from error
+        if "KV-Stopping" in response.headers:
+            raise NoNodeReachable("the node is shutting down")
+        return "close" not in response.headers.get("Connection", "").lower()
+
+    async def _send_on(self, connection: PipelineConnection, call: Call, deadline_s: float) -> NodeResponse:
+        exchange = Exchange(connection.endpoint, call, self.loop.create_future())
         self._busy.add(connection)
         connection.write([exchange], {}, is_reported=False)
         if not self._is_sweep_soon:
@@ -247,7 +284,9 @@ class Pipeline:
         return connection
 
     def _write(self, connection: PipelineConnection, exchanges: list[Exchange]) -> None:
-        exchanges = [exchange for exchange in exchanges if not exchange.result.cancelled()]
+        if not connection.is_accepted:  # send_alone() probes the connection for the calls that need that.
+            resolve_all([each for each in exchanges if not self._may_carry(connection, each.call)], Pending.NOT_SENT)
+        exchanges = [exchange for exchange in exchanges if not exchange.result.done()]
         try:
             credentials = self._credentials.headers()
         except (KvstoreError, OSError, ValueError):  # Connections.send() will raise the error to the caller.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import Callable, Mapping
 from typing import Protocol, cast
 from urllib.parse import urlsplit
@@ -18,6 +19,7 @@ from kvstore.api.paths import CALLS
 from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, NOT_HTTP, lost_response_error
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending, encode_request
+from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, is_unusable
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
@@ -38,6 +40,7 @@ class ConnectionOwner(Protocol):
     loop: asyncio.AbstractEventLoop
     read_buffer: memoryview
     on_response: OnResponse
+    open_ports: OpenPorts
     is_closed: bool
 
     def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
@@ -100,6 +103,9 @@ class PipelineConnection(asyncio.BufferedProtocol):
         """A future that completes when the connection is lost, with an error message if the server rejected the TLS
         handshake.
         """
+        self.is_accepted = False
+        """Whether the node is certain to respond on this connection even if it shuts down. See open_ports.py."""
+        self._sent_s = 0.0
         self.last_used_s = pipeline.loop.time()
         self.is_slow = False
 
@@ -137,6 +143,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self.last_used_s = self._pipeline.loop.time()
         self.is_slow = False
         self._is_new = False
+        self._sent_s = time.monotonic()
         for exchange in exchanges:
             exchange.connection = self
         self._transport.write(encode_request(call, self._host, credentials))
@@ -169,6 +176,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport when asyncio has established the connection."""
         self._transport = cast(asyncio.Transport, transport)
+        self.is_accepted = self._pipeline.open_ports.is_open(self.endpoint)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the calls that have no response yet when the connection closes."""
@@ -235,8 +243,11 @@ class PipelineConnection(asyncio.BufferedProtocol):
             resolve_all(exchanges, Pending.NOT_SENT)
         else:
             resolve_all(exchanges, NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
-        if self._is_reported and not (is_shared and "Transfer-Encoding" in parser.headers):
-            pipeline.on_response(self.endpoint, parser.headers, now_s - self.last_used_s)
+        if not (is_shared and "Transfer-Encoding" in parser.headers):  # A streamed response lacks the usual headers.
+            pipeline.open_ports.note_response(self.endpoint, parser.headers, self._sent_s)
+            if self._is_reported:
+                pipeline.on_response(self.endpoint, parser.headers, now_s - self.last_used_s)
+        self.is_accepted = True
         self._exchanges = []
         self.last_used_s = now_s
         if parser.is_reusable and not (pipeline.is_closed or self._transport.get_write_buffer_size()):

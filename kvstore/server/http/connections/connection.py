@@ -22,6 +22,7 @@ from typing import Any, cast
 import structlog
 from aiohttp import web
 
+from kvstore.api.user_agent import USER_AGENT
 from kvstore.server.http.connections.framing import request_size
 from kvstore.server.http.connections.header_cache import HeaderCache
 from kvstore.server.http.connections.send_buffers import SendBufferBudget
@@ -96,6 +97,10 @@ class ServerConnection(web.RequestHandler):
         """
         self.client_info = ClientInfo(connection=self)
         self.has_received_data = False
+        self.is_python_client = False
+        """Whether the first request on the connection came from kvstore's Python client."""
+        self.refuses_requests = False
+        """True once the stopping node has closed the connection. A request that aiohttp has parsed must not run."""
         self.fast_path_busy = False
         """True while a request that bypassed aiohttp is being handled, or while its response waits for a slow client to
         read it.
@@ -169,6 +174,7 @@ class ServerConnection(web.RequestHandler):
         if data:
             if not self.has_received_data:
                 self.record_certificate()
+                self.is_python_client = USER_AGENT.encode() in data
             cache = self.header_cache
             if cache is not None and not (self.aiohttp_busy or self.fast_path_busy) and self.transport is not None:
                 request_and_body = cache.parse(data)

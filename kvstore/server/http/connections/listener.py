@@ -10,6 +10,7 @@ from aiohttp import web
 
 from kvstore.server.http.connections.connection import ServerConnection
 from kvstore.server.http.connections.header_cache import HeaderCache
+from kvstore.server.http.connections.idle_shutdown import close_idle_connection, has_unread_request
 from kvstore.server.http.connections.send_buffers import SendBufferBudget
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.responses.response import Response
@@ -96,20 +97,23 @@ class HttpListener(web.Server):
 
     @property
     def expects_request(self) -> bool:
-        """Whether some client has connected and has not sent its first request yet."""
-        return any(connection.idle_since_s is None and not connection.is_busy for connection in self.open)
+        """Whether some client has just connected, or has sent a request that has not started yet."""
+        return any(not connection.is_busy and _expects_request(connection) for connection in self.open)
 
-    def close_idle(self, *, keep_new: bool = False) -> None:
-        """Close the connections that have no request in progress. `keep_new` spares those that never had a request.
+    def close_idle(self, *, keep_expected: bool = False) -> None:
+        """Close the connections that have no request in progress.
 
+        `keep_expected` spares the connections that never had a request, and those whose next request is arriving.
         aiohttp's pre_shutdown() is not used, because it would also cut off request bodies that are still arriving.
         """
         for connection in list(self.open):
-            if not connection.is_busy and not (keep_new and connection.idle_since_s is None):
-                connection.force_close()
+            if not connection.is_busy and not (keep_expected and _expects_request(connection)):
+                close_idle_connection(connection)
 
     async def shutdown(self, timeout: float | None = None) -> None:
         """Close all connections. Requests get `timeout` seconds to finish, and clients as long to read responses."""
+        await asyncio.sleep(0)  # A request that has just ended writes its response in the next event loop iteration.
+        self.close_idle()
         await super().shutdown(timeout)
         if self.open:
             self._all_closed = asyncio.Event()
@@ -118,6 +122,12 @@ class HttpListener(web.Server):
 
     async def _handle(self, request: web.BaseRequest) -> Response:
         connection = cast(ServerConnection, request.protocol)
+        if connection.refuses_requests:
+            raise ConnectionResetError("The connection has closed.")
         connection.aiohttp_request_started(request)
         await connection.wait_for_fast_path()
         return await self.dispatcher.handle(request, connection.client_info)
+
+
+def _expects_request(connection: ServerConnection) -> bool:
+    return connection.idle_since_s is None or has_unread_request(connection)

@@ -83,6 +83,7 @@ class _EndOfStream(Response):
     __slots__ = ()
 
     def _header_block(self, request: AnyRequest) -> bytes:
+        self.keep_alive = True  # It is too late for a stopping node to send "Connection: close".
         return b""
 
 

@@ -1,0 +1,237 @@
+"""Tests that a write which races with a node's shutdown has a known outcome, however slow the client or the node is."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+import pytest
+import uvloop
+from aiohttp import web
+
+import kvstore
+from kvstore.api.paths import CALLS
+from kvstore.api.request_ids import CLUSTER_TIME
+from kvstore.api.shared_calls import Call
+from kvstore.backends.cluster.pool import liveness_probe
+from kvstore.backends.cluster.pool.node_pool import NodePool
+from kvstore.backends.cluster.transport import blocking, open_ports, pipeline_connection
+from kvstore.backends.cluster.transport import connections as client_connections
+from kvstore.server.http import server
+from tests.integration.kvstore.server.http.in_process_node import WRITTEN_MS, HttpNode
+from tests.integration.kvstore.server.http.probes import connections, wait_until
+from tests.support import scripted_node
+from tests.support.http_client import JSON
+
+BOTH_LOOPS = True
+PUT = b"PUT /v1/kv/late HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv"
+TIMEOUT_S = 30
+
+
+@pytest.fixture(autouse=True)
+def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the client from failing over because a probe is slow on a busy machine."""
+    probe = NodePool._probe
+    monkeypatch.setattr(NodePool, "_probe", lambda pool, endpoint, _: probe(pool, endpoint, TIMEOUT_S))
+    monkeypatch.setattr(client_connections, "FAILOVER_CONNECT_TIMEOUT_S", TIMEOUT_S)
+
+
+@pytest.fixture
+def other() -> scripted_node.ScriptedNode:
+    """Return the node to which the client fails over."""
+    return scripted_node.ScriptedNode(scripted_node.WRITTEN)
+
+
+@pytest.fixture
+async def endpoints(node: HttpNode, other: scripted_node.ScriptedNode) -> AsyncIterator[list[str]]:
+    """Yield the endpoints of the real node and the other node."""
+    async with scripted_node.serve_nodes(other) as urls:
+        yield [f"http://127.0.0.1:{node.port}", *urls]
+
+
+def stop_before_next_write(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Pause the client between its check of a connection and its next write, until the node has stopped.
+
+    Return an event that is set when that has happened.
+    """
+    loop = asyncio.get_running_loop()
+    stopped = threading.Event()
+    encode_request = blocking.encode_request
+
+    def encode_late(call: Any, *arguments: Any) -> bytes:
+        if call.method == "PUT" and not stopped.is_set():
+            asyncio.run_coroutine_threadsafe(node.server.stop(TIMEOUT_S), loop).result(TIMEOUT_S)
+            stopped.set()
+        return encode_request(call, *arguments)
+
+    monkeypatch.setattr(blocking, "encode_request", encode_late)
+    monkeypatch.setattr(pipeline_connection, "encode_request", encode_late)
+    return stopped
+
+
+@pytest.mark.parametrize("size", [1, 1_000_000])
+@pytest.mark.parametrize("client_loop", ["sync", "asyncio", "uvloop"])
+async def test_weak_write_on_a_connection_that_the_node_has_just_closed_goes_to_another_node(
+    node: HttpNode,
+    other: scripted_node.ScriptedNode,
+    endpoints: list[str],
+    monkeypatch: pytest.MonkeyPatch,
+    client_loop: str,
+    size: int,
+) -> None:
+    loop = asyncio.get_running_loop()
+
+    async def arm() -> threading.Event:
+        return stop_before_next_write(node, monkeypatch)
+
+    async def write_async() -> bool:
+        async with kvstore.connect(endpoints, timeout=TIMEOUT_S, routing=False) as client:
+            await client.put("early", "v", consistency="weak")
+            stopped = asyncio.run_coroutine_threadsafe(arm(), loop).result()
+            await client.put("late", bytes(size), consistency="weak")
+        return stopped.is_set()
+
+    def write_sync() -> bool:
+        with kvstore.connect(endpoints, timeout=TIMEOUT_S, routing=False) as client:
+            for _ in range(3):  # The calling thread gets its own connection after the first requests.
+                client.put("early", "v", consistency="weak")
+            stopped = asyncio.run_coroutine_threadsafe(arm(), loop).result()
+            client.put("late", bytes(size), consistency="weak")
+        return stopped.is_set()
+
+    run = uvloop.run if client_loop == "uvloop" else asyncio.run
+    assert await asyncio.to_thread(write_sync if client_loop == "sync" else lambda: run(write_async()))
+    assert list(node.records) == [b"early"]
+    assert [request.path for request in other.requests] == ["/v1/kv/late"]
+
+
+async def test_weak_write_in_flight_waits_for_a_node_that_has_closed_its_port(
+    node: HttpNode, other: scripted_node.ScriptedNode, endpoints: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failed_probes: list[str] = []
+    probe = NodePool._probe
+
+    async def record_probe(pool: NodePool, endpoint: str, timeout_s: float) -> str | None:
+        if reason := await probe(pool, endpoint, timeout_s):
+            failed_probes.append(reason)
+        return reason
+
+    monkeypatch.setattr(NodePool, "_probe", record_probe)
+    monkeypatch.setattr(liveness_probe, "QUIET_S", 0.01)
+    monkeypatch.setattr(liveness_probe, "PROBE_INTERVAL_S", 0.01)
+    async with kvstore.connect(endpoints, timeout=TIMEOUT_S, routing=False) as client:
+        node.pause_commits()
+        write = asyncio.create_task(client.put("k", "v", consistency="weak"))
+        await node.backend.wait_for_calls(1)
+        stopping = asyncio.create_task(node.server.stop(TIMEOUT_S))
+        await wait_until(lambda: len(failed_probes) > 1 or write.done())
+        node.resume()
+        await write
+        await stopping
+    assert (list(node.records), other.requests) == ([b"k"], [])
+
+
+async def test_request_that_the_node_has_not_read_yet_is_served_at_shutdown(node: HttpNode) -> None:
+    loop = asyncio.get_running_loop()
+    with socket.create_connection(("127.0.0.1", node.port)) as reused:
+        reused.setblocking(False)
+        reused.sendall(b"HEAD /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert (await loop.sock_recv(reused, 4_096)).endswith(b"\r\n\r\n")
+        reused.sendall(PUT)
+        await node.server.stop(TIMEOUT_S)
+        assert await loop.sock_recv(reused, 12) == b"HTTP/1.1 200"
+
+
+async def test_first_request_that_misses_the_grace_period_gets_503(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "NEW_CONNECTION_GRACE_S", 0)
+    with socket.create_connection(("127.0.0.1", node.port), timeout=TIMEOUT_S) as late:
+        await wait_until(lambda: connections(node) == 1)
+        await node.server.stop(TIMEOUT_S)
+        late.sendall(PUT)
+        response = late.recv(4_096)
+    assert response.startswith(b"HTTP/1.1 503")
+    assert b'"outcome":"not-applied"' in response
+    assert not node.records
+
+
+async def test_streamed_response_that_ends_during_shutdown_is_followed_by_503(node: HttpNode) -> None:
+    """The headers of the stream went out before the shutdown, so the client expects to reuse the connection."""
+    body = msgspec.json.encode([Call("GET", "/v1/kv/a?consistency=weak", {}, b""), Call("PUT", "/v1/kv/b", {}, b"v")])
+    node.pause_commits()
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    writer.write(blocking.encode_request(Call("POST", CALLS, JSON, body), "localhost", {}))
+    assert b"chunked" in await reader.readuntil(b"\r\n\r\n")
+    await node.backend.wait_for_calls(2)
+    draining = asyncio.Event()
+    drain = node.server._dispatcher.drain
+    node.server._dispatcher.drain = lambda: draining.set() or drain()
+    stopping = asyncio.create_task(node.server.stop(TIMEOUT_S))
+    await draining.wait()
+    node.resume()
+    assert b"\r\n0\r\n\r\nHTTP/1.1 503" in await reader.read()
+    await stopping
+    writer.close()
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_request_that_is_told_503_at_shutdown_is_not_applied(node: HttpNode, iterations: int) -> None:
+    """The connection closes after each of the event loop iterations between reading a request and starting it."""
+    with socket.create_connection(("127.0.0.1", node.port), timeout=TIMEOUT_S) as late:
+        await wait_until(lambda: connections(node) == 1)
+        late.sendall(PUT)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        node.server._listener.close_idle()
+        await node.server.stop(TIMEOUT_S)
+        assert (late.recv(12), list(node.records)) in [(b"HTTP/1.1 503", []), (b"HTTP/1.1 200", [b"late"])]
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+async def test_weak_write_is_not_lost_on_a_connection_that_the_node_never_accepts(
+    other: scripted_node.ScriptedNode, monkeypatch: pytest.MonkeyPatch, is_async: bool
+) -> None:
+    """The first node acts like a closing port: it resets new connections once their first request has arrived."""
+    is_closing = False
+    reset: list[str] = []
+
+    class ClosingNode(scripted_node.ScriptedNode):
+        async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+            if is_closing:
+                reset.append(request.method)
+                request.transport.abort()
+                return web.Response()
+            response = await super().handle(request)
+            response.headers[CLUSTER_TIME] = str(WRITTEN_MS)
+            response.force_close()
+            return response
+
+    def write_sync(urls: list[str]) -> None:
+        nonlocal is_closing
+        with kvstore.connect(urls, timeout=TIMEOUT_S, routing=False) as client:
+            client.put("early", "v", consistency="weak")
+            is_closing = True
+            client.put("late", "v", consistency="weak")
+
+    # The client still trusts the node when it chooses the node, and no longer when it has connected.
+    monkeypatch.setattr(liveness_probe, "QUIET_S", TIMEOUT_S)
+    monkeypatch.setattr(open_ports, "OPEN_S", 0)
+    async with scripted_node.serve_nodes(ClosingNode(scripted_node.WRITTEN), other) as urls:
+        if is_async:
+            async with kvstore.connect(urls, timeout=TIMEOUT_S, routing=False) as client:
+                await client.put("early", "v", consistency="weak")
+                is_closing = True
+                await client.put("late", "v", consistency="weak")
+        else:
+            await asyncio.to_thread(write_sync, urls)
+    assert reset == ["GET"]
+    assert [request.path for request in other.requests] == ["/v1/kv/late"]
+
+
+def test_client_relies_on_an_open_port_for_less_than_the_notice_period() -> None:
+    assert open_ports.OPEN_S < server.NOTICE_S
