@@ -52,6 +52,7 @@ COMMANDS = (
     "lock",
     "vote",
     "elect",
+    "consul",
     "import",
     "export",
     "backup",
@@ -72,7 +73,7 @@ COMMANDS = (
 """The names of all commands, in the order in which `--help` lists them."""
 COMMANDS_WITH_FILE_SUPPORT = (
     *("put", "get", "delete", "list", "exists", "count", "incr", "append", "touch", "getset", "txn", "watch"),
-    *("lock", "vote", "elect", "import", "export", "health"),
+    *("lock", "vote", "elect", "consul", "import", "export", "health"),
 )
 """The commands that can work on an embedded store, and therefore accept `kvstore --file PATH`."""
 POSIX_ONLY = ("serve", "dev", "demo", "check")
@@ -161,6 +162,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       trace --write
       restore --accept-partial
       cluster recover --accept-data-loss
+
+    The variables of the options that only `consul` has start with KVSTORE_CONSUL_, such as KVSTORE_CONSUL_LISTEN.
 
     KVSTORE_FILE selects an embedded store, but `put`, `get`, `list`, `delete KEY`, `import`, `export` and `health`
     ignore it and use the endpoints. To use an embedded store with all data commands, set KVSTORE_ENDPOINTS=file:PATH

@@ -79,9 +79,9 @@ def _unmarked(value: Any) -> Any:
     return type(value)(map(_unmarked, value)) if isinstance(value, list | tuple) else value
 
 
-def env_variable_for(flag: str) -> str:
+def env_variable_for(flag: str, prefix: str = "KVSTORE_") -> str:
     """Return the name of the environment variable for a flag, such as KVSTORE_IF_MATCH for --if-match."""
-    return "KVSTORE_" + flag.lstrip("-").replace("-", "_").upper()
+    return prefix + flag.lstrip("-").replace("-", "_").upper()
 
 
 def _subcommand_path(context: click.Context) -> str:
@@ -107,11 +107,11 @@ class _EnvOption(click.Option):
         return strip_quotes(text) or None
 
 
-def option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+def option(*flags: str, variable_prefix: str = "KVSTORE_", **settings: Any) -> Callable[[Decorated], Decorated]:
     """Return a click option that can also be set by the environment variable named after its longest flag."""
     longest = max((flag.split("/")[0] for flag in flags if flag.startswith("-")), key=len)
     settings.setdefault("show_default", bool(settings.get("default")))
-    return click.option(*flags, cls=_EnvOption, envvar=env_variable_for(longest), **settings)
+    return click.option(*flags, cls=_EnvOption, envvar=env_variable_for(longest, variable_prefix), **settings)
 
 
 def _set_endpoints(context: click.Context, _: click.Parameter, value: str | None) -> None:

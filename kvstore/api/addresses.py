@@ -226,6 +226,31 @@ def parse_host(text: str) -> str:
     return host
 
 
+def host_name(host: str) -> str | None:
+    """Return the lowercase name or address in a Host header, without port or brackets, or None if it is malformed."""
+    name, colon, port = host.rpartition(":")
+    if not colon or host.endswith("]"):  # There is no port. Any colons belong to an IPv6 address.
+        name = host
+        port = ""
+    try:
+        return parse_host(name).removesuffix(".") if _is_port(port) else None
+    except ValueError:
+        return None
+
+
+def _is_port(text: str) -> bool:
+    return text == "" or (text.isascii() and text.isdigit() and len(text) <= 5)
+
+
+def is_ip_address(name: str) -> bool:
+    """Return whether a name from a Host header is an IP address without a zone."""
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return "%" not in name
+
+
 def parse_members(text: str) -> tuple[MemberAddress, ...]:
     """Parse a member list such as `n1=HOST:PORT,n2=HOST:PORT@zone`. Names and addresses must be unique."""
     members = tuple(_parse_member(part.strip()) for part in text.split(","))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
+from kvstore.api.addresses import host_name
 from kvstore.cluster.link.handshake import misdirected_response
 from kvstore.cluster.link.tls_batching import BatchingTlsFactory
 from kvstore.cluster.locks.service import ClusterLocks
@@ -19,7 +20,7 @@ from kvstore.server.auth.keyring import Keyring
 from kvstore.server.config.node_config import HostPort, NodeConfig
 from kvstore.server.http import server_metrics
 from kvstore.server.http.access.authorization import AccessControl
-from kvstore.server.http.access.guard import RequestGuard, host_name
+from kvstore.server.http.access.guard import RequestGuard
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.value_budget import ValueBudget

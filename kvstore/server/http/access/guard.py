@@ -9,7 +9,6 @@ A web page in a user's browser can reach a node on that user's machine or networ
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Callable, Iterable
 
@@ -17,7 +16,7 @@ from aiohttp import HttpVersion10, HttpVersion11, hdrs
 from aiohttp.web import BaseRequest
 from yarl import URL
 
-from kvstore.api.addresses import parse_host
+from kvstore.api.addresses import host_name, is_ip_address
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem
 
@@ -85,7 +84,7 @@ class RequestGuard:
         if name in self._own_hosts or name == "localhost" or name.endswith(".localhost"):
             return True
         wildcard = f"*.{name.partition('.')[2]}"  # The node's TLS certificate may list a wildcard name.
-        return _is_ip_address(name) or not {name, wildcard}.isdisjoint(self._member_hosts())
+        return is_ip_address(name) or not {name, wildcard}.isdisjoint(self._member_hosts())
 
     def _check_origin(self, origins: list[str], host: str) -> None:
         for origin in origins:
@@ -140,27 +139,3 @@ def _check_expectation(request: AnyRequest) -> None:
     if request.version == HttpVersion11 and expectation.lower() != "100-continue":
         detail = f"Unsupported Expect header {expectation!a:.40}: only 100-continue is supported. Remove the header."
         raise Problem("expectation-failed", detail, close=True)
-
-
-def host_name(host: str) -> str | None:
-    """Return the lowercase name or address in a Host header, without port or brackets, or None if it is malformed."""
-    name, colon, port = host.rpartition(":")
-    if not colon or host.endswith("]"):  # There is no port. Any colons belong to an IPv6 address.
-        name = host
-        port = ""
-    try:
-        return parse_host(name).removesuffix(".") if _is_port(port) else None
-    except ValueError:
-        return None
-
-
-def _is_port(text: str) -> bool:
-    return text == "" or (text.isascii() and text.isdigit() and len(text) <= 5)
-
-
-def _is_ip_address(name: str) -> bool:
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return "%" not in name

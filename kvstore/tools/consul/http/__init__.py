@@ -1,0 +1,1 @@
+"""Serves Consul's HTTP API. server.py has the table of routes."""

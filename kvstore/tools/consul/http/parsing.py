@@ -1,0 +1,103 @@
+"""Parses the paths, parameters and bodies of requests as Consul does."""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+import re
+from typing import Any, TypeVar
+from urllib.parse import quote, unquote
+
+import msgspec
+from aiohttp import web
+
+from kvstore.tools.consul.errors import GatewayError
+from kvstore.tools.consul.store.entries import SESSION_ID, UINT64_MAX
+
+BODY_BYTES_MAX = 512 << 10
+"""Consul's limit for a value and for a transaction. OpenTofu splits a larger state into chunks of this size."""
+BODY_TIMEOUT_S = 30.0
+_UNIT_NS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
+_DURATION_PART = re.compile(r"([0-9]{1,19}(?:\.[0-9]{0,19})?|\.[0-9]{1,19})(ns|us|µs|ms|s|m|h)")
+
+Decoded = TypeVar("Decoded")
+
+
+def request_path(request: web.Request) -> str:
+    """Return the decoded path of a request. Like Consul, redirect a path with empty or dot segments."""
+    try:
+        path = unquote(request.rel_url.raw_path, errors="strict")
+        path.encode()
+    except UnicodeError:
+        raise GatewayError(400, "Invalid path: a key must be UTF-8.") from None
+    if not path.isprintable():
+        raise GatewayError(400, "Invalid path: it contains a character that is not printable.")
+    cleaned = posixpath.normpath("/" + path.lstrip("/"))
+    cleaned += "/" if path.endswith("/") and cleaned != "/" else ""
+    if cleaned != path:
+        query = quote(request.rel_url.raw_query_string, safe="%&=+", errors="surrogateescape")
+        location = quote(cleaned) + (f"?{query}" if query else "")
+        raise GatewayError(301, "The path has an empty or a dot segment.", {"Location": location})
+    return path
+
+
+def uint_parameter(request: web.Request, name: str) -> int:
+    """Return a query parameter that is an unsigned 64-bit integer, or 0 if the parameter is absent."""
+    text = request.query.get(name, "0")
+    if not re.fullmatch("[0-9]{1,20}", text) or int(text) > UINT64_MAX:
+        raise GatewayError(400, f"Invalid {name}: {text!a:.40} is not an integer from 0 to {UINT64_MAX}.")
+    return int(text)
+
+
+def refuse_conflicting(request: web.Request, *names: str) -> None:
+    """Raise GatewayError if the request has more than one of these query parameters."""
+    if len(given := [name for name in names if name in request.query]) > 1:
+        raise GatewayError(400, f"Conflicting flags: {' and '.join(given)} cannot be combined.")
+
+
+def duration_ns(name: str, text: str) -> int:
+    """Parse a duration in Go's syntax, such as "1m30s" or "0.5s"."""
+    unsigned = text[1:] if text.startswith(("+", "-")) else text
+    total = sum(round(float(number) * _UNIT_NS[unit]) for number, unit in _DURATION_PART.findall(unsigned[:200]))
+    if unsigned != "0" and (not 0 < len(unsigned) <= 200 or _DURATION_PART.sub("", unsigned) or total >= 1 << 63):
+        raise GatewayError(400, f"Invalid {name}: {text!a:.40} is not a duration such as 30s or 1m30s.")
+    return -total if text.startswith("-") else total
+
+
+def session_id(text: str) -> str:
+    """Return the id of a session in lower case. Raise GatewayError if it is not a UUID."""
+    if not text:
+        raise GatewayError(400, "Missing session")
+    if not re.fullmatch(SESSION_ID, text.lower()):
+        raise GatewayError(500, f"invalid session {text!a:.60}: a session id must be a UUID of 36 characters.")
+    return text.lower()
+
+
+async def read_body(request: web.Request) -> bytes:
+    """Return the request's body. The error for a large body says "too large", which OpenTofu looks for."""
+    body = bytearray()
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            while (size := max(len(body), request.content_length or 0)) <= BODY_BYTES_MAX:
+                if not (chunk := await request.content.readany()):
+                    return bytes(body)
+                body += chunk
+    except TimeoutError:
+        raise GatewayError(408, "Timeout: the request body did not arrive in time. Nothing was written.") from None
+    except web.RequestPayloadError as error:
+        raise GatewayError(400, f"Invalid request body: {error}") from None
+    raise GatewayError(413, f"Request body({size} bytes) too large, max size: {BODY_BYTES_MAX} bytes.")
+
+
+def decode_json(body: bytes, type: type[Decoded]) -> Decoded:
+    """Decode JSON as Go does: field names are not case-sensitive, and a null field counts as absent."""
+    try:
+        return msgspec.convert(_normalize_fields(msgspec.json.decode(body)), type)
+    except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+        raise GatewayError(400, f"Failed to parse body: {error}") from None
+
+
+def _normalize_fields(data: Any) -> Any:
+    if isinstance(data, dict):
+        return {name.lower(): _normalize_fields(value) for name, value in data.items() if value is not None}
+    return [_normalize_fields(item) for item in data] if isinstance(data, list) else data

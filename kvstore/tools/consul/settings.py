@@ -1,0 +1,23 @@
+"""The settings of a gateway. `kvstore consul --help` describes each of them."""
+
+from __future__ import annotations
+
+import ssl
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """The validated settings of a gateway."""
+
+    host: str
+    port: int
+    tls: ssl.SSLContext | None
+    caller_token: str | None = field(repr=False)
+    allowed_hosts: frozenset[str]
+    datacenter: str
+    node_name: str
+    state_prefix: str
+    session_ttl_min_s: float
+    clock_allowance_s: float
+    waiters_max: int

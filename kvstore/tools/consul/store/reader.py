@@ -1,0 +1,145 @@
+"""Reads keys and prefixes as Consul would show them, and deletes prefixes.
+
+A strong read never shows a holder whose session has ended. It first releases such a key, and then reads it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import ExitStack
+
+from kvstore.client.async_client import AsyncClient
+from kvstore.errors import KvstoreError, NotAllowed
+from kvstore.tools.consul.errors import GatewayError
+from kvstore.tools.consul.store.entries import KeyEntry
+from kvstore.tools.consul.store.sessions import Sessions
+from kvstore.tools.consul.store.state_keys import StateKeys
+from kvstore.tools.consul.store.writer import RETRY_S, Writer, read_atomically
+from kvstore.values import Consistency, Delete, Entry, Value
+
+LISTING_BYTES_MAX = 128 << 20
+"""The most memory that one listing may take, counting its keys, its values and ENTRY_OVERHEAD_BYTES per key."""
+ENTRY_OVERHEAD_BYTES = 200
+BUSY_KEYS_MAX = 32
+"""The most keys that a listing reads in a transaction because they keep changing."""
+ROUNDS_BEFORE_PAUSE = 2
+"""After this many rounds that saw changes, a listing pauses this gateway's writes to the prefix."""
+DELETES_PER_BATCH = 500
+
+
+class Reader:
+    """Reads single keys and listings."""
+
+    def __init__(self, client: AsyncClient, keys: StateKeys, sessions: Sessions, writer: Writer) -> None:
+        self._client = client
+        self._keys = keys
+        self._sessions = sessions
+        self._writer = writer
+
+    async def get(self, key: str, consistency: Consistency) -> KeyEntry | None:
+        """Return a key, or None if it does not exist. A weak read writes nothing, and may show an ended holder."""
+        self._keys.refuse_reserved(key)
+        while stored := await self._client.get(key, consistency=consistency):
+            if consistency != "strong" or not await self._release_ended([stored]):
+                return KeyEntry.from_stored(stored)
+        return None
+
+    async def listing(self, prefix: str, separator: str, values: bool, consistency: Consistency) -> list[Entry | Value]:
+        """Return the keys with a prefix in order. A strong listing shows the state of one moment."""
+        self._keys.refuse_reserved(prefix)
+        if consistency != "strong":
+            return [*(await self._list_once(prefix, separator, values, consistency)).values()]
+        deadline = asyncio.get_running_loop().time() + RETRY_S
+        while True:
+            entries = await self._list_one_moment(prefix, separator, values, deadline)
+            if not await self._release_ended(entries):
+                return entries
+
+    async def delete_prefix(self, prefix: str) -> None:
+        """Delete the keys with a prefix, one batch at a time."""
+        self._keys.refuse_reserved(prefix)
+        batch: list[Entry] = []
+        async for entry in self._visible_entries(prefix, "", False, "strong"):
+            batch.append(entry)
+            if len(batch) == DELETES_PER_BATCH:
+                await self._delete(batch)
+                batch = []
+        await self._delete(batch)
+
+    async def _delete(self, entries: list[Entry]) -> None:
+        await self._release_ended(entries)  # This starts the lock-delays that are due.
+        for result in await self._client.batch([Delete(entry.key) for entry in entries]) if entries else ():
+            if isinstance(result, KvstoreError):
+                raise result
+
+    async def _list_one_moment(self, prefix: str, separator: str, values: bool, deadline: float) -> list[Entry | Value]:
+        """List a prefix until two listings agree, which means that they were both true at a moment between them.
+
+        Keys that keep changing need not agree, because they are read atomically at that moment. A key that exists only
+        between the two listings goes unnoticed, so the transactions that create or delete keys also write a marker.
+        """
+        busy_keys: set[str] = set()
+        markers = await self._transaction_markers(prefix)
+        previous = await self._list_once(prefix, separator, False, "strong")
+        rounds = 0
+        with ExitStack() as stack:
+            while True:
+                busy_values = await read_atomically(self._client, busy_keys)
+                newer_markers = await self._transaction_markers(prefix) if rounds else markers
+                current = await self._list_once(prefix, separator, values, "strong")
+                changed = {key for key, _ in _versions(previous.values()) ^ _versions(current.values())}
+                if changed <= busy_keys and await self._transaction_markers(prefix) <= markers:
+                    unchanged = [entry for key, entry in current.items() if key not in busy_keys]
+                    return sorted([*unchanged, *busy_values.values()], key=lambda entry: entry.key)
+                if asyncio.get_running_loop().time() >= deadline:
+                    message = f"Timeout: the keys below {prefix!r} kept changing while they were listed. Retry later."
+                    raise GatewayError(500, message)
+                busy_keys |= {key for key in changed if not separator or separator not in key[len(prefix) :]}
+                if len(busy_keys) > BUSY_KEYS_MAX:
+                    busy_keys.clear()
+                previous, markers = current, newer_markers
+                rounds += 1
+                if rounds == ROUNDS_BEFORE_PAUSE:
+                    stack.enter_context(self._writer.queue.paused(prefix))
+
+    async def _transaction_markers(self, prefix: str) -> set[tuple[str, str]]:
+        try:
+            return _versions([entry async for entry in self._client.list(self._keys.transaction_markers(prefix))])
+        except NotAllowed:  # A token that may read only an application's keys can still list them.
+            return set()
+
+    async def _list_once(self, prefix: str, separator: str, values: bool, consistency: Consistency) -> dict[str, Entry]:
+        entries = {}
+        size = 0
+        async for entry in self._visible_entries(prefix, separator, values, consistency):
+            entries[entry.key] = entry
+            size += ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.value or b"")
+            if size > LISTING_BYTES_MAX:
+                advice = "List a longer prefix, or list the keys with a separator."
+                raise GatewayError(413, f"Listing too large: the limit is {LISTING_BYTES_MAX >> 20} MiB. {advice}")
+        return entries
+
+    async def _visible_entries(
+        self, prefix: str, separator: str, values: bool, consistency: Consistency
+    ) -> AsyncIterator[Entry]:
+        """Yield the entries with a prefix, without the gateway's state keys."""
+        ranges: list[tuple[str | None, str | None]] = [(None, None)]
+        if self._keys.prefix.startswith(prefix):
+            ranges = [(None, self._keys.prefix), (self._keys.prefix_end, None)]
+        for start, end in ranges:
+            async for entry in self._client.list(
+                prefix, values=values, start=start, end=end, delimiter=separator or None, consistency=consistency
+            ):
+                yield entry
+
+    async def _release_ended(self, entries: Iterable[Entry | Value]) -> bool:
+        """Release the keys whose session has ended, and return True if there were any."""
+        held = [KeyEntry.from_stored(entry) for entry in entries if "consul-session=" in entry.content_type]
+        ended = await self._sessions.ended(entry.session for entry in held)
+        await self._writer.release_ended([entry.key for entry in held if entry.session in ended])
+        return bool(ended)
+
+
+def _versions(entries: Iterable[Entry]) -> set[tuple[str, str]]:
+    return {(entry.key, entry.version) for entry in entries}

@@ -1,0 +1,114 @@
+"""Creates, renews and destroys Consul sessions.
+
+A session is one key with a TTL. A held key only names its session, so one expiry ends all of a session's locks at the
+same moment. A second key outlives the session by its lock-delay, and so tells how much of the delay is left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+import msgspec
+
+from kvstore.client.async_client import AsyncClient
+from kvstore.errors import ConditionFailed
+from kvstore.tools.consul.store.state_keys import StateKeys
+from kvstore.values import Compare, Consistency, Delete, Put
+
+LOCK_DELAY_S_MAX = 60.0
+"""Consul accepts a longer lock-delay, but applies only this much."""
+TTL_S_MIN = 0.1
+"""The shortest TTL that a kvstore key can have."""
+
+
+class Session(msgspec.Struct, frozen=True):
+    """A session, as it is stored in JSON."""
+
+    id: str
+    name: str
+    node: str
+    behavior: str
+    lock_delay_ns: int
+    ttl: str
+    """The TTL as the caller wrote it."""
+    ttl_s: float
+    """The TTL in seconds, or 0 if the session lasts until it is destroyed."""
+    create_index: int
+
+    @property
+    def lock_delay_s(self) -> float:
+        """The lock-delay that applies when the session ends, or 0 if there is none."""
+        return min(max(self.lock_delay_ns / 1e9, TTL_S_MIN), LOCK_DELAY_S_MAX) if self.lock_delay_ns > 0 else 0
+
+
+class Sessions:
+    """The sessions that all gateways with the same state prefix share."""
+
+    def __init__(self, client: AsyncClient, keys: StateKeys, clock_allowance_s: float) -> None:
+        self._client = client
+        self._keys = keys
+        self._clock_allowance_s = clock_allowance_s
+
+    async def create(self, session: Session) -> None:
+        """Store a new session."""
+        lifetime_s = self._lifetime_s(session) if session.ttl_s else None
+        if lifetime_s:
+            await self._extend_delay(session, lifetime_s)
+        await self._client.put_json(self._keys.session(session.id), session, ttl=lifetime_s)
+
+    async def get(self, session_id: str, consistency: Consistency = "strong") -> Session | None:
+        """Return a session, or None if it has ended."""
+        stored = await self._client.get(self._keys.session(session_id), consistency=consistency)
+        return stored.json(Session) if stored else None
+
+    async def get_all(self, consistency: Consistency) -> list[Session]:
+        """Return all sessions, ordered by id."""
+        listing = self._client.list(self._keys.sessions, values=True, consistency=consistency)
+        return [entry.json(Session) async for entry in listing]
+
+    async def ended(self, session_ids: Iterable[str]) -> set[str]:
+        """Return those of the given sessions that have ended. A session that has ended never comes back."""
+        ids = {self._keys.session(session_id): session_id for session_id in session_ids if session_id}
+        live = await self._client.get_many(ids)
+        return {session_id for key, session_id in ids.items() if key not in live}
+
+    async def renew(self, session_id: str) -> Session | None:
+        """Restart the TTL of a session and return the session, or return None if it has ended."""
+        session = await self.get(session_id)
+        if session is None or not session.ttl_s:
+            return session
+        await self._extend_delay(session, self._lifetime_s(session))
+        return session if await self._client.touch(self._keys.session(session_id), self._lifetime_s(session)) else None
+
+    async def destroy(self, session_id: str) -> None:
+        """End a session and start its lock-delay. The caller should then release the session's keys."""
+        if (session := await self.get(session_id)) is None:
+            return
+        key = self._keys.session(session_id)
+        if not session.lock_delay_s:
+            await self._client.delete(key)
+            return
+        delay = Put(self._keys.session_delay(session_id), str(session.lock_delay_s), ttl=session.lock_delay_s)
+        with suppress(ConditionFailed):  # The session has ended in the meantime.
+            await self._client.txn([Delete(key), delay], [Compare(key, exists=True)])
+
+    async def remaining_delays(self, session_ids: Iterable[str]) -> dict[str, float]:
+        """Return the seconds of lock-delay that are left for each ended session that has any."""
+        ids = {self._keys.session_delay(session_id): session_id for session_id in session_ids}
+        stored = await self._client.get_many(ids)
+        return {
+            ids[key]: max(min(delay.expires_in or 0, delay.json(float)), TTL_S_MIN) for key, delay in stored.items()
+        }
+
+    def _lifetime_s(self, session: Session) -> float:
+        """Return how long a session lives without a renewal.
+
+        Consul waits twice the TTL, and Patroni relies on that. The allowance covers a node whose clock is ahead.
+        """
+        return 2 * session.ttl_s + self._clock_allowance_s
+
+    async def _extend_delay(self, session: Session, lifetime_s: float) -> None:
+        """Write the delay key. This comes before the session's own write, so that a crash never loses the delay."""
+        if delay_s := session.lock_delay_s:
+            await self._client.put(self._keys.session_delay(session.id), str(delay_s), ttl=lifetime_s + delay_s)

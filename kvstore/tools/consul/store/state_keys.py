@@ -1,0 +1,57 @@
+"""The names of the keys in which gateways store their shared state."""
+
+from __future__ import annotations
+
+import hashlib
+
+from kvstore.tools.consul.errors import GatewayError
+
+MARKER_PATH_BYTES_MAX = 700
+"""A transaction marker contains only this much of a path, so that the marker's own key stays within the key limit."""
+
+
+class StateKeys:
+    """Builds the keys below the state prefix. Consul's clients can neither see nor change these keys."""
+
+    def __init__(self, prefix: str) -> None:
+        self.prefix = prefix
+        self.prefix_end = prefix.removesuffix("/") + "0"
+        """The lowest key that sorts after all state keys."""
+        self.sessions = f"{prefix}sessions/"
+        self.held = f"{prefix}held/"
+
+    def refuse_reserved(self, key: str) -> None:
+        """Raise GatewayError if a caller's key or prefix lies within the state prefix."""
+        if key.startswith(self.prefix):
+            raise GatewayError(403, f"Permission denied: the gateway stores its sessions below {self.prefix!r}.")
+
+    def session(self, session_id: str) -> str:
+        """Return the key that exists for as long as the session lives. Its value describes the session."""
+        return f"{self.sessions}{session_id}"
+
+    def session_delay(self, session_id: str) -> str:
+        """Return the key that outlives the session by its lock-delay. Its value is the lock-delay in seconds."""
+        return f"{self.prefix}session-delays/{session_id}"
+
+    def held_key(self, session_id: str, key: str) -> str:
+        """Return the key that records that the session holds `key`. Its value is `key`."""
+        return f"{self.held}{session_id}/{_digest(key)}"
+
+    def lock_delay(self, key: str) -> str:
+        """Return the key that exists for as long as a lock-delay prevents acquiring `key`."""
+        return f"{self.prefix}lock-delays/{_digest(key)}"
+
+    def transaction_markers(self, path: str) -> str:
+        """Return the common prefix of the markers of all transactions that changed several keys below `path`."""
+        return f"{self.prefix}transactions/{path.encode()[:MARKER_PATH_BYTES_MAX].decode(errors='ignore')}"
+
+    def transaction_marker(self, path: str, key: str) -> str:
+        """Return the marker of a transaction that changes `key` and another key below `path`.
+
+        Transactions share a marker only if they also share `key`, so markers cause no additional conflicts.
+        """
+        return f"{self.transaction_markers(path)} {_digest(key)}"
+
+
+def _digest(key: str) -> str:
+    return hashlib.sha256(key.encode()).hexdigest()[:32]

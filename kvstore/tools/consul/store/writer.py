@@ -1,0 +1,159 @@
+"""Runs Consul's writes and transactions with optimistic concurrency control.
+
+The writer reads the keys, applies Consul's rules to them, and commits the result on condition that nothing it has read
+has changed. If a condition fails, the writer starts again. Any other error reaches the caller, so a write with an
+unknown outcome is neither repeated nor reported as a failed condition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os.path
+import random
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import pairwise
+
+from kvstore.client.async_client import AsyncClient
+from kvstore.errors import ConditionFailed
+from kvstore.tools.consul.errors import GatewayError
+from kvstore.tools.consul.store.entries import KeyEntry
+from kvstore.tools.consul.store.operations import Draft, Operation
+from kvstore.tools.consul.store.sessions import Session, Sessions
+from kvstore.tools.consul.store.state_keys import StateKeys
+from kvstore.tools.consul.store.write_queue import WriteQueue
+from kvstore.values import Compare, Delete, Get, Put, Value
+
+RETRY_S = 10.0
+"""How long a write may wait for other writes and retry after conflicts."""
+BACKOFF_S_MAX = 0.02
+"""The longest random pause after a conflict with another gateway or client."""
+KEYS_PER_RELEASE = 25
+"""How many keys of ended sessions one transaction releases. Each takes up to 3 of a transaction's 100 writes."""
+MARKER_TTL_S = 120.0
+"""How long a transaction marker exists. It must outlast a listing, which reads the markers at its start and end."""
+
+
+class Writer:
+    """Changes keys according to Consul's rules."""
+
+    def __init__(self, client: AsyncClient, keys: StateKeys, sessions: Sessions) -> None:
+        self._client = client
+        self._keys = keys
+        self._sessions = sessions
+        self._random = random.Random()
+        self.queue = WriteQueue()
+
+    async def run(self, operations: Sequence[Operation]) -> Draft:
+        """Apply all operations atomically, or none if the result has failures."""
+        keys = {operation.key for operation in operations}
+        for key in keys:
+            self._keys.refuse_reserved(key)
+        locks = [operation for operation in operations if operation.verb == "lock"]
+        session_keys = {self._keys.session(lock.session) for lock in locks}
+        delay_keys = {self._keys.lock_delay(lock.key): lock.key for lock in locks}
+        deadline = asyncio.get_running_loop().time() + RETRY_S
+        async with self.queue.writing(keys | session_keys, deadline):
+            while True:
+                stored = await read_atomically(self._client, keys)
+                if not await self._release_ended(stored):
+                    state = await self._client.get_many([*session_keys, *delay_keys])
+                    sessions = [state[key].json(Session) for key in session_keys if key in state]
+                    draft = Draft(
+                        _decode(stored),
+                        {session.id: session.behavior for session in sessions},
+                        frozenset(key for delay_key, key in delay_keys.items() if delay_key in state),
+                    )
+                    draft.run(operations)
+                    if draft.failures or not draft.changed:
+                        return draft
+                    conditions = [Compare(key, version=stored.get(key)) for key in keys]
+                    conditions += [Compare(key, exists=True) for key in session_keys]
+                    conditions += [Compare(key, exists=False) for key in delay_keys]
+                    with suppress(ConditionFailed):
+                        return await self._commit(draft, stored, conditions)
+                await self._back_off(deadline)
+
+    async def release_ended(self, keys: Sequence[str]) -> None:
+        """Release or delete those of the keys whose session has ended."""
+        for start in range(0, len(keys), KEYS_PER_RELEASE):
+            group = keys[start : start + KEYS_PER_RELEASE]
+            deadline = asyncio.get_running_loop().time() + RETRY_S
+            async with self.queue.writing(group, deadline):
+                while await self._release_ended(await self._client.get_many(group)):
+                    await self._back_off(deadline)
+
+    async def _release_ended(self, stored: Mapping[str, Value]) -> bool:
+        """Try to release the keys whose session has ended. Return True if there were any, which are now outdated."""
+        draft = Draft(_decode(stored))
+        ended = await self._sessions.ended(entry.session for entry in draft.entries.values())
+        holders = {key: entry.session for key, entry in draft.entries.items() if entry.session in ended}
+        if not holders:
+            return False
+        keys = [*holders][:KEYS_PER_RELEASE]
+        delays_s = await self._sessions.remaining_delays(ended)
+        for key in keys:
+            draft.end_session(key)
+        writes = [write for key in keys for write in self._writes_of(key, draft, stored)]
+        delayed = [key for key in keys if holders[key] in delays_s]
+        writes += [Put(self._keys.lock_delay(key), key, ttl=delays_s[holders[key]]) for key in delayed]
+        with suppress(ConditionFailed):
+            await self._client.txn(writes, [Compare(key, version=stored[key]) for key in keys])
+        return True
+
+    async def _commit(self, draft: Draft, stored: Mapping[str, Value], conditions: Sequence[Compare]) -> Draft:
+        """Write the draft's changes, and fill in the indexes of its results."""
+        writes = [write for key in draft.changed for write in self._writes_of(key, draft, stored)]
+        if any((key in stored) != (key in draft.entries) for key in draft.changed):
+            writes += self._markers(draft.changed)
+        match writes, conditions:  # A conditional write is several times faster than a transaction.
+            case [Put(key, value, content_type=content_type)], [_]:
+                written = [await self._client.put(key, value, content_type=content_type, if_match=stored.get(key))]
+            case [Delete(key)], [_]:
+                written = [await self._client.delete(key, if_match=stored.get(key))]
+            case _:
+                written = await self._client.txn(writes, conditions)
+        versions = {write.key: int(write.version, 16) for write in written}
+        draft.results = [
+            replace(result, create_index=result.create_index or versions[result.key], modify_index=versions[result.key])
+            if result.modify_index is None
+            else result
+            for result in draft.results
+        ]
+        return draft
+
+    def _writes_of(self, key: str, draft: Draft, stored: Mapping[str, Value]) -> Iterator[Put | Delete]:
+        """Yield the write of a changed key, and the writes that record a change of its holder."""
+        entry = draft.entries.get(key)
+        yield Put(key, entry.value, content_type=entry.content_type) if entry else Delete(key)
+        old_holder = KeyEntry.from_stored(stored[key]).session if key in stored else ""
+        new_holder = entry.session if entry else ""
+        if old_holder not in ("", new_holder):
+            yield Delete(self._keys.held_key(old_holder, key))
+        if new_holder not in ("", old_holder):
+            yield Put(self._keys.held_key(new_holder, key), key)
+
+    def _markers(self, changed: Iterable[str]) -> list[Put]:
+        """Return markers such that a listing finds one if at least two of the changed keys have the listed prefix.
+
+        A marker is needed only for the longest common prefixes, so there is at most one marker for every two keys.
+        """
+        paths = {os.path.commonprefix(pair): pair[0] for pair in pairwise(sorted(changed))}  # noqa: RUF071
+        longest = [path for path in paths if not any(other != path and other.startswith(path) for other in paths)]
+        return [Put(self._keys.transaction_marker(path, paths[path]), b"", ttl=MARKER_TTL_S) for path in longest]
+
+    async def _back_off(self, deadline: float) -> None:
+        if asyncio.get_running_loop().time() >= deadline:
+            raise GatewayError(500, "Timeout: other clients kept changing the request's keys. Nothing was written.")
+        await asyncio.sleep(self._random.uniform(0, BACKOFF_S_MAX))
+
+
+async def read_atomically(client: AsyncClient, keys: Collection[str]) -> dict[str, Value]:
+    """Return the values that the keys had at one moment. Keys that did not exist are left out."""
+    values = await client.txn([Get(key) for key in keys]) if len(keys) > 1 else [await client.get(key) for key in keys]
+    return {value.key: value for value in values if value is not None}
+
+
+def _decode(stored: Mapping[str, Value]) -> dict[str, KeyEntry]:
+    return {key: KeyEntry.from_stored(value) for key, value in stored.items()}
