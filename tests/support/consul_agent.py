@@ -1,0 +1,86 @@
+"""Finds the third-party programs that the tests of the Consul gateway run, and starts a real Consul agent."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Self
+
+import pytest
+
+from tests.support.cluster_harness import wait_until
+from tests.support.consul_gateway import ConsulApi
+from tests.support.ports import PortBlock
+from tests.support.repository import ROOT
+
+COMPAT_PROGRAMS = ROOT / ".compat" / "bin"
+"""The directory into which `make compat` installs programs."""
+NODE_NAME = "test-node"
+
+
+def find_program(name: str) -> str:
+    """Return the path of a program in .compat/bin or on PATH. Skip the test if the program is not installed."""
+    path = shutil.which(name, path=COMPAT_PROGRAMS) or shutil.which(name)
+    if path is None:
+        pytest.skip(f"{name} is not installed: it is neither on PATH nor in .compat/bin (run `make compat`)")
+    return path
+
+
+class ConsulAgent(ConsulApi):
+    """A real Consul server for use in a `with` block. It keeps its data in memory and listens only on loopback."""
+
+    def __init__(self, directory: Path) -> None:
+        """Reserve the agent's ports. Skip the test if Consul is not installed."""
+        self._program = find_program("consul")
+        self._directory = directory
+        self._ports = PortBlock()
+        super().__init__(self._ports.base)
+
+    def __enter__(self) -> Self:
+        self._directory.mkdir(parents=True, exist_ok=True)
+        config = self._directory / "consul.json"
+        config.write_text(json.dumps(self._config()))
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("CONSUL_")}
+        with (self._directory / "consul.log").open("wb") as log:
+            self._process = subprocess.Popen(
+                [self._program, "agent", "-dev", f"-config-file={config}"],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environment | {"CHECKPOINT_DISABLE": "1"},
+            )
+        try:
+            wait_until(self._is_ready, "Consul to register its node")
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._process.wait()
+        self._ports.release()
+
+    def _is_ready(self) -> bool:
+        """Return True once the node's health check passes, because Consul refuses to create sessions before that."""
+        assert self._process.poll() is None, f"Consul has exited:\n{(self._directory / 'consul.log').read_text()}"
+        with suppress(OSError):
+            response = self.get(f"health/node/{NODE_NAME}")
+            return response.status == 200 and any(check["Status"] == "passing" for check in response.json())
+        return False
+
+    def _config(self) -> dict[str, object]:
+        disabled = dict.fromkeys(("dns", "grpc", "https", "serf_wan"), -1)
+        return {
+            "node_name": NODE_NAME,
+            "bind_addr": "127.0.0.1",
+            "client_addr": "127.0.0.1",
+            "ports": {"http": self.port, "server": self.port + 1, "serf_lan": self.port + 2, **disabled},
+            "connect": {"enabled": False},
+            "disable_update_check": True,
+            "log_level": "warn",
+        }
