@@ -40,6 +40,21 @@ production-test: $(VENV)/.develops
 django-test: $(VENV)/.develops
 	@$(BIN)/python -m tests.e2e.integrations.django_suite
 
+# Runs Patroni, OpenTofu, Traefik and Consul's command line on `kvstore consul` while nodes are killed, and follows the
+# Patroni and OpenTofu guides. Then it sends COMPAT_STEPS random requests to both the gateway and a real Consul, and
+# compares the responses. Missing programs are installed in .compat, with micromamba and pip.
+COMPAT_STEPS ?= 10000
+COMPAT_TESTS := tests/e2e/consul/programs
+.PHONY: compat compat-quick-programs
+compat: $(VENV)/.develops
+	@$(COMPAT_TESTS)/install.sh all
+	@$(BIN)/python -m pytest -rs --timeout=900 $(COMPAT_TESTS)/test_*.py $(COMPAT_TESTS)/slow_*.py
+	@$(BIN)/python -m tests.e2e.consul.differential --steps $(COMPAT_STEPS) --store cluster
+
+# Installs only Consul, OpenTofu and Traefik, which the short tests of `make test` run.
+compat-quick-programs:
+	@$(COMPAT_TESTS)/install.sh quick
+
 # Generates valid and invalid requests from /openapi.json, and checks that a node behaves as that document describes.
 description: $(VENV)/.develops
 	@$(PIP) install --quiet schemathesis
