@@ -100,22 +100,26 @@ class KeyRoutes:
 
     async def txn(self, request: web.Request, _: str) -> web.Response:
         """Run a transaction."""
-        steps = parsing.decode_json(await parsing.read_body(request), list[_TxnOperation])
+        body = (await parsing.read_body(request)).strip()
+        steps = [] if body == b"null" else parsing.decode_json(body, list[_TxnOperation])  # Go sends no list as null.
         if len(steps) > TXN_OPERATIONS_MAX:
             raise GatewayError(413, f"Transaction contains too many operations ({len(steps)} > {TXN_OPERATIONS_MAX})")
         operations = [operation for step in steps if (operation := _operation_of(step)) is not None]
+        is_read_only = not any(operation.verb in WRITE_VERBS for operation in operations)
+        if is_read_only:
+            parsing.refuse_conflicting(request, "stale", "consistent")
         failures = {
             position: OperationFailed("Must provide key") for position, op in enumerate(operations) if not op.key
         }
         draft = Draft({}, failures=failures) if failures else await self._writer.run(operations)
         errors = [{"OpIndex": position, "What": str(failure)} for position, failure in draft.failures.items()]
         results = [{"KV": responses.entry_json(entry)} for entry in draft.results]
-        body: dict[str, Any] = {"Results": None if errors else results, "Errors": errors or None}
+        outcome: dict[str, Any] = {"Results": None if errors else results, "Errors": errors or None}
         headers = {}
-        if not any(operation.verb in WRITE_VERBS for operation in operations):
-            body |= {"Index": 0, "LastContact": 0, "KnownLeader": True, "ConsistencyLevel": ""}
+        if is_read_only:
+            outcome |= {"Index": 0, "LastContact": 0, "KnownLeader": True, "ConsistencyLevel": ""}
             headers = {"X-Consul-KnownLeader": "true", "X-Consul-LastContact": "0"}
-        return responses.json_response(request, body, 409 if errors else 200, headers)
+        return responses.json_response(request, outcome, 409 if errors else 200, headers)
 
     async def _write(self, request: web.Request, operation: Operation) -> web.Response:
         failure = (await self._writer.run([operation])).failures.get(0)

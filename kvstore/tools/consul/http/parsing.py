@@ -24,7 +24,7 @@ Decoded = TypeVar("Decoded")
 
 
 def request_path(request: web.Request) -> str:
-    """Return the decoded path of a request. Like Consul, redirect a path with empty or dot segments."""
+    """Return the decoded path of a request. Like Consul, redirect /v1/kv and paths with empty or dot segments."""
     try:
         path = unquote(request.rel_url.raw_path, errors="strict")
         path.encode()
@@ -33,11 +33,12 @@ def request_path(request: web.Request) -> str:
     if not path.isprintable():
         raise GatewayError(400, "Invalid path: it contains a character that is not printable.")
     cleaned = posixpath.normpath("/" + path.lstrip("/"))
-    cleaned += "/" if path.endswith("/") and cleaned != "/" else ""
+    if cleaned == "/v1/kv" or (path.endswith("/") and cleaned != "/"):
+        cleaned += "/"
     if cleaned != path:
         query = quote(request.rel_url.raw_query_string, safe="%&=+", errors="surrogateescape")
         location = quote(cleaned) + (f"?{query}" if query else "")
-        raise GatewayError(301, "The path has an empty or a dot segment.", {"Location": location})
+        raise GatewayError(301, "Moved permanently: use the path in the Location header.", {"Location": location})
     return path
 
 

@@ -18,10 +18,9 @@ _SAFE_IN_BROWSERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Poli
 
 
 def response(body: bytes, content_type: str, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
-    """Return a response that a browser never runs as a page."""
-    return web.Response(
-        body=body, status=status, headers={"Content-Type": content_type, **_SAFE_IN_BROWSERS, **(headers or {})}
-    )
+    """Return a response that a browser never runs as a page. As in Consul, an empty body has no content type."""
+    type_header = {"Content-Type": content_type} if body else {}
+    return web.Response(body=body, status=status, headers={**type_header, **_SAFE_IN_BROWSERS, **(headers or {})})
 
 
 def encode_json(data: Any, is_pretty: bool) -> bytes:

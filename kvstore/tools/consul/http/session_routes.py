@@ -90,7 +90,8 @@ class SessionRoutes:
             raise GatewayError(400, "Missing node name")
 
         async def read(consistency: Consistency) -> list[Session]:
-            return [session for session in await self._sessions.get_all(consistency) if session.node == node]
+            sessions = await self._sessions.get_all(consistency)
+            return [session for session in sessions if session.node.lower() == node.lower()]
 
         return await self._respond(request, Scope(self._keys.sessions, True), ("node", node), read)
 

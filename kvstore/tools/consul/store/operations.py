@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from kvstore.tools.consul.store.entries import KeyEntry
 
 WRITE_VERBS = ("set", "cas", "delete", "delete-cas", "lock", "unlock")
+_ESCAPES = {character: f"\\{letter}" for character, letter in zip('\a\b\f\n\r\t\v"\\', 'abfnrtv"\\', strict=True)}
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,9 @@ class Draft:
         """Apply the operations in order. As in Consul, a lock-delay is reported before any other failure."""
         for position, operation in enumerate(operations):
             if operation.verb == "lock" and operation.key in self.delayed:
-                self.failures[position] = OperationFailed(f'failed to lock key "{operation.key}" due to lock delay')
+                self.failures[position] = OperationFailed(
+                    f"failed to lock key {_quoted(operation.key)} due to lock delay"
+                )
         if self.failures:
             return
         for position, operation in enumerate(operations):
@@ -76,13 +79,13 @@ class Draft:
         written = KeyEntry(key, operation.value, operation.flags)
         match operation.verb:
             case "cas" if operation.index != (current.modify_index if current else 0):
-                raise OperationFailed(f'failed to set key "{key}", index is stale')
+                raise OperationFailed(f"failed to set key {_quoted(key)}, index is stale")
             case "set" | "cas":  # A plain write keeps the holder, but resets LockIndex.
                 return self._store(
                     replace(written, session=current.session, behavior=current.behavior) if current else written
                 )
             case "delete-cas" if current and operation.index != current.modify_index:
-                raise OperationFailed(f'failed to delete key "{key}", index is stale')
+                raise OperationFailed(f"failed to delete key {_quoted(key)}, index is stale")
             case "delete" | "delete-cas":
                 self._delete(key)
                 return None
@@ -95,10 +98,10 @@ class Draft:
 
     def _lock(self, written: KeyEntry, current: KeyEntry | None, session: str) -> KeyEntry:
         if session not in self.behaviors:
-            raise InvalidSession(f'invalid session "{session}"' if session else "missing session")
+            raise InvalidSession(f"invalid session {_quoted(session)}" if session else "missing session")
         holder, lock_index = (current.session, current.lock_index) if current else ("", 0)
         if holder not in ("", session):
-            raise OperationFailed(f'failed to lock key "{written.key}", lock is already held')
+            raise OperationFailed(f"failed to lock key {_quoted(written.key)}, lock is already held")
         lock_index += 0 if holder else 1
         return self._store(replace(written, lock_index=lock_index, session=session, behavior=self.behaviors[session]))
 
@@ -107,7 +110,7 @@ class Draft:
             raise InvalidSession("missing session")
         if current is None or current.session != session:
             reason = "lock isn't held, or is held by another session"
-            raise OperationFailed(f'failed to unlock key "{written.key}", {reason}')
+            raise OperationFailed(f"failed to unlock key {_quoted(written.key)}, {reason}")
         return self._store(replace(written, lock_index=current.lock_index))
 
     def _store(self, entry: KeyEntry) -> KeyEntry:
@@ -130,19 +133,31 @@ def _read(operation: Operation, current: KeyEntry | None) -> KeyEntry | None:
     key = operation.key
     match operation.verb, current:
         case "get", None:
-            raise OperationFailed(f'key "{key}" doesn\'t exist')
+            raise OperationFailed(f"key {_quoted(key)} doesn't exist")
         case "get-or-empty", None:
             return KeyEntry(key, b"", create_index=0, modify_index=0)
         case "check-index" | "check-session", None:
-            raise OperationFailed(f'failed to {operation.verb.replace("-", " ")}, key "{key}" doesn\'t exist')
+            raise OperationFailed(f"failed to {operation.verb.replace('-', ' ')}, key {_quoted(key)} doesn't exist")
         case "check-index", KeyEntry(modify_index=index) if index != operation.index:
             reason = f"current modify index {index or '(this transaction)'} != {operation.index}"
-            raise OperationFailed(f'failed index check for key "{key}", {reason}')
+            raise OperationFailed(f"failed index check for key {_quoted(key)}, {reason}")
         case "check-session", KeyEntry(session=holder) if holder != operation.session:
-            reason = f'current session "{holder}" != "{operation.session}"'
-            raise OperationFailed(f'failed session check for key "{key}", {reason}')
+            reason = f"current session {_quoted(holder)} != {_quoted(operation.session)}"
+            raise OperationFailed(f"failed session check for key {_quoted(key)}, {reason}")
         case "check-not-exists", KeyEntry():
-            raise OperationFailed(f'key "{key}" exists')
+            raise OperationFailed(f"key {_quoted(key)} exists")
         case "get" | "get-or-empty" | "check-index" | "check-session" | "check-not-exists", _:
             return current
-    raise OperationFailed(f'unknown KV verb "{operation.verb}"')
+    raise OperationFailed(f"unknown KV verb {_quoted(operation.verb)}")
+
+
+def _quoted(text: str) -> str:
+    """Quote a caller's text for an error message, with the escapes that Consul uses."""
+    return '"' + "".join(_ESCAPES.get(character) or _printable(character) for character in text) + '"'
+
+
+def _printable(character: str) -> str:
+    if character.isprintable():
+        return character
+    code = ord(character)
+    return f"\\x{code:02x}" if code < 0x20 else f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
