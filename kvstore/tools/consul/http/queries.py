@@ -14,7 +14,8 @@ from dataclasses import dataclass, field, replace
 
 from aiohttp import web
 
-from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
+from kvstore.client.async_client import AsyncClient
+from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, QuorumUnavailable, ReadFailed, Unavailable
 from kvstore.tools.consul.http import parsing, responses
 from kvstore.tools.consul.http.watches import Scope, Watches
 from kvstore.values import Consistency
@@ -23,6 +24,8 @@ WAIT_S_DEFAULT = 300.0
 WAIT_S_MAX = 600.0
 EMPTY_INDEX = 1
 """The index of a key that does not exist. An index of 0 would tell clients not to block."""
+QUORUM_CHECK_S = 0.3
+"""When a `stale` read has taken this long, the gateway spends as long again to check whether there is a majority."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +65,8 @@ def digest_index(parts: Iterable[str]) -> int:
 class Queries:
     """Responds to read requests."""
 
-    def __init__(self, watches: Watches) -> None:
+    def __init__(self, client: AsyncClient, watches: Watches) -> None:
+        self._client = client
         self._watches = watches
         self._reads: dict[Query, _SharedRead] = {}
         self._last_strong_read = asyncio.get_running_loop().time()
@@ -74,9 +78,8 @@ class Queries:
         query = replace(query, may_be_stale="stale" in request.query and "max_stale" not in request.query)
         known_index = parsing.uint_parameter(request, "index") if request.query.get("index") else 0
         wait_s = parsing.duration_ns("wait time", request.query.get("wait") or "0") / 1e9
-        result = await self._read(query)
-        if result.index == known_index:
-            result = await self._wait(query, known_index, min(wait_s, WAIT_S_MAX) if wait_s > 0 else WAIT_S_DEFAULT)
+        wait_s = min(wait_s, WAIT_S_MAX) if wait_s > 0 else WAIT_S_DEFAULT
+        result = await self._read_when_changed(query, known_index, wait_s)
         age_s = asyncio.get_running_loop().time() - self._last_strong_read if result.is_stale else 0
         mode = "stale" if "stale" in request.query else "consistent" if "consistent" in request.query else "leader"
         headers = {
@@ -87,25 +90,30 @@ class Queries:
         }
         return responses.response(result.body, result.content_type, result.status, headers)
 
-    async def _wait(self, query: Query, known_index: int, wait_s: float) -> Result:
+    async def _read_when_changed(self, query: Query, known_index: int, wait_s: float) -> Result:
+        """Return the result once its index differs from `known_index`, or when the waiting time has passed."""
         now = asyncio.get_running_loop().time
         deadline = now() + wait_s
+        changed = self._watches.next_change(query.scope)
+        result = await self._read(query)
+        if result.index != known_index:
+            return result
         with self._watches.subscribe(query.scope) as watch:
-            while True:
-                changed = watch.changed
-                result = await self._read(query)
-                if result.index != known_index or now() >= deadline or self._watches.is_stopping:
-                    return result
+            changed = changed or watch.opened
+            while result.index == known_index and now() < deadline and not self._watches.is_stopping:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
                         await changed.wait()
+                changed = watch.changed
+                result = await self._read(query)
+        return result
 
     async def _read(self, query: Query) -> Result:
         """Return the result of a read that starts after this call, because an earlier one could miss a write."""
         shared = self._reads.get(query)
         if shared is None or shared.has_started:
             task = asyncio.ensure_future(self._run_after(shared, query))
-            task.add_done_callback(lambda task: task.cancelled() or task.exception())  # The callers may have left.
+            task.add_done_callback(_ignore_error)
             shared = self._reads[query] = _SharedRead(task)
         return await asyncio.shield(shared.task)
 
@@ -122,10 +130,32 @@ class Queries:
 
     async def _run(self, query: Query) -> Result:
         try:
-            result = await query.read("strong")
+            result = await (self._read_unless_unavailable(query) if query.may_be_stale else query.read("strong"))
         except (Unavailable, NoNodeReachable, ReadFailed, OutcomeUnknown):
             if not query.may_be_stale:
                 raise
             return replace(await query.read("weak"), is_stale=True)
         self._last_strong_read = asyncio.get_running_loop().time()
         return result
+
+    async def _read_unless_unavailable(self, query: Query) -> Result:
+        """Run a strong read, but fail early without a majority. The client alone would retry until its timeout."""
+        reading = asyncio.ensure_future(query.read("strong"))
+        reading.add_done_callback(_ignore_error)
+        try:
+            await asyncio.wait([reading], timeout=QUORUM_CHECK_S)
+            if not reading.done():
+                try:
+                    await self._client.exists(query.scope.key or "/", timeout=QUORUM_CHECK_S)
+                except KvstoreError as error:
+                    if isinstance(error, QuorumUnavailable) and not reading.done():
+                        raise
+            return await reading
+        finally:
+            reading.cancel()
+
+
+def _ignore_error(task: asyncio.Future[Result]) -> None:
+    """Keep asyncio from logging the error of a read whose callers have left."""
+    if not task.cancelled():
+        task.exception()

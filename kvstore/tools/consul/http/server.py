@@ -45,7 +45,7 @@ class Gateway:
         self._sweeper = Sweeper(client, keys, sessions, writer)
         self._watches = Watches(client, keys, settings.waiters_max)
         self._requests = 0
-        queries = Queries(self._watches)
+        queries = Queries(client, self._watches)
         kv = KeyRoutes(Reader(client, keys, sessions, writer), writer, queries)
         session = SessionRoutes(settings, keys, sessions, self._sweeper, queries)
         self._routes: dict[str, dict[str, Handler]] = {
@@ -112,8 +112,9 @@ class Gateway:
         """Return the gateway's address if a strong read succeeds, and otherwise "". Scripts wait for this route."""
         try:
             await self._client.exists(self._keys.sessions)
-        except NotAllowed:
-            raise
+        except NotAllowed as error:
+            if error.code != "forbidden":  # A node that reports a missing permission has a majority.
+                raise
         except KvstoreError:
             return responses.json_response(request, "")
         return responses.json_response(request, request.host)

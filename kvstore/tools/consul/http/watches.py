@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvstore.client.async_client import AsyncClient
@@ -28,15 +27,17 @@ class Scope(NamedTuple):
     is_prefix: bool
 
 
-@dataclass
 class SharedWatch:
     """A watch and its waiters."""
 
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set at the next possible change, and then replaced. Take this event before a read, and wait for it afterwards."""
-    waiters: int = 0
-    task: asyncio.Task[None] | None = None
-    closing: asyncio.TimerHandle | None = None
+    def __init__(self) -> None:
+        self.changed = asyncio.Event()
+        """Set at the next possible change, and then replaced. Take it before a read, and wait for it afterwards."""
+        self.opened = self.changed
+        """Set once the watch has been opened, or has failed to open."""
+        self.waiters = 0
+        self.task: asyncio.Task[None] | None = None
+        self.closing: asyncio.TimerHandle | None = None
 
     def notify(self) -> None:
         """Wake all waiters."""
@@ -54,6 +55,10 @@ class Watches:
         self._watches: dict[Scope, SharedWatch] = {}
         self.waiters = 0
         self.is_stopping = False
+
+    def next_change(self, scope: Scope) -> asyncio.Event | None:
+        """Return the event that signals the next change in a scope, or None if the scope has no watch."""
+        return self._watches[scope].changed if scope in self._watches else None
 
     @contextmanager
     def subscribe(self, scope: Scope) -> Iterator[SharedWatch]:

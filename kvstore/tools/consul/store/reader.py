@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, asynccontextmanager
 
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, NotAllowed
@@ -25,6 +25,9 @@ BUSY_KEYS_MAX = 32
 """The most keys that a listing reads in a transaction because they keep changing."""
 ROUNDS_BEFORE_PAUSE = 2
 """After this many rounds that saw changes, a listing pauses this gateway's writes to the prefix."""
+CONCURRENT_LISTINGS_MAX = 16
+"""A node reserves memory for each page of values, and rejects further listings when that memory is used up."""
+LISTING_QUEUE_S = 30.0
 DELETES_PER_BATCH = 500
 
 
@@ -36,6 +39,7 @@ class Reader:
         self._keys = keys
         self._sessions = sessions
         self._writer = writer
+        self._listing_slots = asyncio.Semaphore(CONCURRENT_LISTINGS_MAX)
 
     async def get(self, key: str, consistency: Consistency) -> KeyEntry | None:
         """Return a key, or None if it does not exist. A weak read writes nothing, and may show an ended holder."""
@@ -48,13 +52,14 @@ class Reader:
     async def listing(self, prefix: str, separator: str, values: bool, consistency: Consistency) -> list[Entry | Value]:
         """Return the keys with a prefix in order. A strong listing shows the state of one moment."""
         self._keys.refuse_reserved(prefix)
-        if consistency != "strong":
-            return [*(await self._list_once(prefix, separator, values, consistency)).values()]
-        deadline = asyncio.get_running_loop().time() + RETRY_S
-        while True:
-            entries = await self._list_one_moment(prefix, separator, values, deadline)
-            if not await self._release_ended(entries):
-                return entries
+        async with self._listing_slot():
+            if consistency != "strong":
+                return [*(await self._list_once(prefix, separator, values, consistency)).values()]
+            deadline = asyncio.get_running_loop().time() + RETRY_S
+            while True:
+                entries = await self._list_one_moment(prefix, separator, values, deadline)
+                if not await self._release_ended(entries):
+                    return entries
 
     async def delete_prefix(self, prefix: str) -> None:
         """Delete the keys with a prefix, one batch at a time."""
@@ -66,6 +71,18 @@ class Reader:
                 await self._delete(batch)
                 batch = []
         await self._delete(batch)
+
+    @asynccontextmanager
+    async def _listing_slot(self) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(LISTING_QUEUE_S):
+                await self._listing_slots.acquire()
+        except TimeoutError:
+            raise GatewayError(500, "Timeout: the listing waited too long for other listings. Retry later.") from None
+        try:
+            yield
+        finally:
+            self._listing_slots.release()
 
     async def _delete(self, entries: list[Entry]) -> None:
         await self._release_ended(entries)  # This starts the lock-delays that are due.

@@ -18,8 +18,8 @@ from kvstore.values import Compare, Consistency, Delete, Put
 
 LOCK_DELAY_S_MAX = 60.0
 """Consul accepts a longer lock-delay, but applies only this much."""
-TTL_S_MIN = 0.1
-"""The shortest TTL that a kvstore key can have."""
+TTL_STEP_S = 0.1
+"""The shortest TTL of a kvstore key. A read also rounds the remaining time down to a multiple of this."""
 
 
 class Session(msgspec.Struct, frozen=True):
@@ -39,7 +39,7 @@ class Session(msgspec.Struct, frozen=True):
     @property
     def lock_delay_s(self) -> float:
         """The lock-delay that applies when the session ends, or 0 if there is none."""
-        return min(max(self.lock_delay_ns / 1e9, TTL_S_MIN), LOCK_DELAY_S_MAX) if self.lock_delay_ns > 0 else 0
+        return min(max(self.lock_delay_ns / 1e9, TTL_STEP_S), LOCK_DELAY_S_MAX) if self.lock_delay_ns > 0 else 0
 
 
 class Sessions:
@@ -97,9 +97,7 @@ class Sessions:
         """Return the seconds of lock-delay that are left for each ended session that has any."""
         ids = {self._keys.session_delay(session_id): session_id for session_id in session_ids}
         stored = await self._client.get_many(ids)
-        return {
-            ids[key]: max(min(delay.expires_in or 0, delay.json(float)), TTL_S_MIN) for key, delay in stored.items()
-        }
+        return {ids[key]: min((delay.expires_in or 0) + TTL_STEP_S, delay.json(float)) for key, delay in stored.items()}
 
     def _lifetime_s(self, session: Session) -> float:
         """Return how long a session lives without a renewal.

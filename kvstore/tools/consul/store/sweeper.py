@@ -9,7 +9,7 @@ import asyncio
 import logging
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.sessions import Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
@@ -42,7 +42,7 @@ class Sweeper:
                 if not self._is_failing:
                     log.warning("cannot release the keys of ended sessions, and will keep trying: %s", error)
                 self._is_failing = True
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(FULL_SWEEP_PERIOD_S if isinstance(error, NotAllowed) else RETRY_S)
 
     async def sweep(self, session_id: str) -> None:
         """Release all keys of a session that has ended."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os.path
 import random
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -18,7 +19,7 @@ from itertools import pairwise
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import ConditionFailed
 from kvstore.tools.consul.errors import GatewayError
-from kvstore.tools.consul.store.entries import KeyEntry
+from kvstore.tools.consul.store.entries import SESSION_ID, KeyEntry
 from kvstore.tools.consul.store.operations import Draft, Operation
 from kvstore.tools.consul.store.sessions import Session, Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
@@ -51,7 +52,7 @@ class Writer:
         for key in keys:
             self._keys.refuse_reserved(key)
         locks = [operation for operation in operations if operation.verb == "lock"]
-        session_keys = {self._keys.session(lock.session) for lock in locks}
+        session_keys = {self._keys.session(lock.session) for lock in locks if re.fullmatch(SESSION_ID, lock.session)}
         delay_keys = {self._keys.lock_delay(lock.key): lock.key for lock in locks}
         deadline = asyncio.get_running_loop().time() + RETRY_S
         async with self.queue.writing(keys | session_keys, deadline):
