@@ -10,7 +10,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 
 .PHONY: run test lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
-  bench-queue bench-interference bench-dead overload loadtest convergence campaign clean
+  bench-queue bench-interference bench-dead bench-consul overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -130,6 +130,10 @@ bench-interference: $(VENV)/.develops
 # Shows the time to list the first live key behind many deleted or expired keys.
 bench-dead: $(VENV)/.develops
 	@$(BIN)/python -m loadtests.bench.many_keys dead $(KEYS:%=--keys %)
+
+# Shows how fast a change wakes one of 1,000 blocking queries of the Consul gateway.
+bench-consul: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.consul
 
 # Loads a fresh cluster at two and four times its capacity, for ten seconds each. Shows how many requests succeed in
 # time, how many are rejected, and how quickly they are rejected.
