@@ -37,6 +37,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--store", metavar="ADDRESS", help="run tests/contracts/stores against this empty store")
 
 
+def pytest_sessionstart() -> None:
+    """Collect garbage less often. Importing and collecting the tests creates many objects, and few of them die."""
+    gc.set_threshold(GC_ALLOCATIONS)
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from scanning the collected tests and imported modules again and again.
 
@@ -44,4 +49,3 @@ def pytest_collection_finish() -> None:
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(GC_ALLOCATIONS)

@@ -53,8 +53,18 @@ def run_seed(
     Raises:
         Violation: A guarantee was broken. The exception's notes say how to replay the run.
     """
+    was_collecting = gc.isenabled()
+    gc.disable()  # The garbage collector would finalize abandoned coroutines at unpredictable moments.
+    try:
+        return _simulate(seed, options or draw_options(seed), verbose, script)
+    finally:
+        gc.collect(0)  # All objects of the run are in the youngest generation, so the rest need not be scanned.
+        if was_collecting:
+            gc.enable()
+
+
+def _simulate(seed: int, options: SimulationOptions, verbose: bool, script: Script | None) -> SeedReport:
     began_s = process_time()
-    options = options or draw_options(seed)
     loop = SimulationLoop()
     trace = Trace(verbose=verbose)
     world = SimulatedWorld(seed, options, loop, trace, script=script)
@@ -63,8 +73,6 @@ def run_seed(
         structlog.configure(processors=[world.on_log_event], cache_logger_on_first_use=False)
         for product_patch in _product_patches(world):
             stack.enter_context(product_patch)
-        was_collecting = gc.isenabled()
-        gc.disable()  # The garbage collector would finalize abandoned coroutines at unpredictable moments.
         try:
             try:
                 loop.run(world.run())
@@ -77,10 +85,6 @@ def run_seed(
             if loop.errors:  # An internal error may be the cause of the violation.
                 violation.add_note(f"first internal error: {loop.errors[0]}")
             raise
-        finally:
-            if was_collecting:
-                gc.enable()
-            gc.collect()
     outcomes: dict[str, int] = {}
     for operation in world.history.operations:
         outcomes[operation.outcome] = outcomes.get(operation.outcome, 0) + 1

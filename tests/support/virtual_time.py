@@ -22,7 +22,7 @@ class _SkippingSelector(selectors.DefaultSelector):
         if timeout is None:
             raise RuntimeError("Deadlock: all tasks are waiting and no timer is set.")
         self.elapsed_s += max(timeout, 0.0)
-        return super().select(0)
+        return super().select(0) if len(self.get_map()) > 1 else []  # The loop always registers its wake-up socket.
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.cluster import heartbeats
 from kvstore.cluster.locks import manager
 from kvstore.cluster.monitors import disk
 from tests.support.virtual_time import VirtualTimeLoop
@@ -22,7 +23,8 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 
 @pytest.fixture
 def slow_background_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make nodes check leases and disk space only every 2 s, for tests that cover minutes of virtual time."""
+    """Make nodes send heartbeats and check leases and disk space less often, for tests that cover virtual minutes."""
+    monkeypatch.setattr(heartbeats, "HEARTBEAT_INTERVAL_S", 1.0)
     monkeypatch.setattr(manager, "LEASE_CHECK_S", 2.0)
     monkeypatch.setattr(disk, "INTERVAL_S", 2.0)
 
