@@ -24,7 +24,7 @@ TXN_OPERATIONS_MAX = 64
 class _KeyOperation(msgspec.Struct, forbid_unknown_fields=True):
     verb: str = ""
     key: str = ""
-    value: bytes = b""
+    value: str | list[Annotated[int, msgspec.Meta(ge=0, le=255)]] = ""
     flags: Annotated[int, msgspec.Meta(ge=0)] = 0
     index: Annotated[int, msgspec.Meta(ge=0)] = 0
     session: Annotated[str, msgspec.Meta(max_length=256)] = ""
@@ -147,4 +147,4 @@ def _operation_of(step: _TxnOperation) -> Operation | None:
         raise GatewayError(400, "Not supported: the gateway has no namespaces or partitions. Nothing was written.")
     if max(kv.flags, kv.index) > UINT64_MAX:
         raise GatewayError(400, f"Failed to parse body: Flags and Index must not exceed {UINT64_MAX}.")
-    return Operation(kv.verb, kv.key, kv.value, kv.flags, kv.index, kv.session.lower())
+    return Operation(kv.verb, kv.key, parsing.json_bytes(kv.value), kv.flags, kv.index, kv.session.lower())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import posixpath
 import re
 from typing import Any, TypeVar
@@ -96,6 +97,16 @@ def decode_json(body: bytes, type: type[Decoded]) -> Decoded:
         return msgspec.convert(_normalize_fields(msgspec.json.decode(body)), type)
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise GatewayError(400, f"Failed to parse body: {error}") from None
+
+
+def json_bytes(value: str | list[int]) -> bytes:
+    """Decode a binary JSON value as Go does. It is either Base64, which may have line breaks, or a list of bytes."""
+    if isinstance(value, list):
+        return bytes(value)
+    try:
+        return base64.b64decode(value.replace("\r", "").replace("\n", ""), validate=True)
+    except ValueError as error:
+        raise GatewayError(400, f"Failed to parse body: a Value is not valid Base64: {error}") from None
 
 
 def _normalize_fields(data: Any) -> Any:

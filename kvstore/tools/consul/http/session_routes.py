@@ -118,7 +118,7 @@ class SessionRoutes:
     def _new_session(self, fields: _NewSession) -> Session:
         if fields.servicechecks or {*fields.checks, *fields.nodechecks} - {AGENT_CHECK}:
             raise GatewayError(501, "Not supported: the gateway runs no health checks. Give the session a TTL instead.")
-        if fields.node not in ("", self._settings.node_name):
+        if fields.node.lower() not in ("", self._settings.node_name.lower()):
             reason = f"the gateway has no catalog of nodes, and its own --node-name is {self._settings.node_name!r}"
             raise GatewayError(501, f"Not supported: a session cannot belong to another node, because {reason}.")
         if fields.behavior not in ("", "release", "delete"):
@@ -133,7 +133,7 @@ class SessionRoutes:
         return Session(
             id=str(uuid.uuid4()),
             name=fields.name,
-            node=self._settings.node_name,
+            node=fields.node or self._settings.node_name,
             behavior=fields.behavior or "release",
             lock_delay_ns=delay_ns * 10**9 if delay_ns < LOCK_DELAY_SECONDS_BELOW else delay_ns,
             ttl=fields.ttl,
