@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from base64 import b64decode, b64encode
+from base64 import b64decode, b64encode, encodebytes
 from random import Random
 from typing import Any
 
@@ -187,7 +187,9 @@ class Generator:
 
     def _operation(self, verb: str, key: str) -> dict[str, Any]:
         value, flags = self._content(key)
-        operation = {"Verb": verb, "Key": key, "Value": b64encode(value[:1000]).decode() or None, "Flags": flags}
+        value = value[:1000]  # The largest value would not fit into a transaction.
+        encodings = (*[b64encode(value).decode() or None] * 4, encodebytes(value).decode(), [*value])
+        operation = {"Verb": verb, "Key": key, "Value": self._choice(encodings), "Flags": flags}
         if verb in ("cas", "delete-cas", "check-index") or self._chance(0.1):
             operation["Index"] = self._index(key)
         if verb in ("lock", "unlock", "check-session") or self._chance(0.1):
@@ -206,7 +208,7 @@ class Generator:
             "Behavior": self._choice((None, "", "release", "delete", "delete")),
             "TTL": self._choice((None, "", "0s", "12h", "24h", "600m30s")),
             "Name": self._choice((None, "", "leader", 'é "<😀>"\n')),
-            "Node": self._choice((None, NODE_NAME)),
+            "Node": self._choice((None, NODE_NAME, NODE_NAME.upper())),
             "Checks": self._choice((None, [], ["serfHealth"])),
         }
         spell = self._choice((str, str, str.lower))
@@ -233,7 +235,8 @@ class Generator:
         delaying = [session for session, kind in self._known.live.items() if kind == "create with delay"]
         if key in self._known.delayed:
             if self._chance(0.5):
-                return _txn_step([self._operation(self._choice(VERBS), self._key()), self._operation("lock", key)])
+                other = self._operation(self._choice(VERBS), "" if self._chance(0.1) else self._key())
+                return _txn_step([other, self._operation("lock", key)])
             return Step("acquire", "PUT", "kv/", key, {"acquire": self._session_for(key)})
         if holder := self._known.holder(key):
             return Step("destroy", "PUT", "session/destroy/", holder)

@@ -25,6 +25,7 @@ REQUIRED_OUTCOMES = {
     *("acquire: 500", "acquire: lock-delay", "put: unchanged", "destroy: releases a key", "destroy: deletes a key"),
     *("txn: 409", "txn: repeats a key", "txn error: failed to lock key due to lock delay", "malformed: 400"),
     *(f"txn verb: {verb}" for verb in ("set", "cas", "get", "delete", "delete-cas", "lock", "unlock")),
+    *("txn error: failed to set key, index is stale", "txn error: invalid session"),
     *(f"txn verb: check-{subject}" for subject in ("index", "session", "not-exists")),
 }
 """A run that has not reached all of these outcomes has proved too little."""

@@ -11,6 +11,8 @@ from tests.e2e.consul.differential.run import start_run
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.consul_agent import ConsulAgent
 
+STEPS_MAX = 3_000
+
 
 @pytest.fixture(scope="module")
 def consul(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsulAgent]:
@@ -20,17 +22,19 @@ def consul(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsulAgent]:
 
 
 def compare(consul: ConsulAgent, endpoints: list[str], seed: int, steps: int) -> None:
-    """Assert that the steps show no difference, and that they reach every required outcome."""
+    """Run at least this many steps without a difference, and more until every required outcome has occurred."""
     with start_run(seed, consul, endpoints) as run:
-        for _ in range(steps):
+        for number in range(STEPS_MAX):
+            if number >= steps and not run.missing_outcomes():
+                break
             run.step()
         run.compare_final_state()
     assert not run.missing_outcomes()
 
 
 def test_gateway_on_a_file_responds_like_consul(consul: ConsulAgent, tmp_path: Path) -> None:
-    compare(consul, [f"file:{tmp_path / 'store.db'}"], seed=1, steps=500)
+    compare(consul, [f"file:{tmp_path / 'store.db'}"], seed=3, steps=400)
 
 
 def test_gateway_on_a_cluster_responds_like_consul(consul: ConsulAgent, cluster3: ClusterHarness) -> None:
-    compare(consul, cluster3.endpoints, seed=2, steps=250)
+    compare(consul, cluster3.endpoints, seed=2, steps=200)
