@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.cluster_harness import ClusterHarness
+from tests.support.patient_probes import use_patient_probes
 from tests.support.steady_load import SteadyLoad
 
 
-def test_rolling_restart_causes_no_client_errors(cluster3: ClusterHarness) -> None:
+def test_rolling_restart_causes_no_client_errors(cluster3: ClusterHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_patient_probes(monkeypatch)
     load = SteadyLoad(cluster3)
     with load.running():
         for name in cluster3.names:

@@ -32,7 +32,9 @@ CONNECT_S = 0.1
 """The timeout of the TCP handshake, and of the TLS handshake. A slower node is contacted from the event loop instead.
 """
 RECONNECT_S = 5.0
-"""After a failed handshake, calls to that endpoint use the event loop for this long."""
+"""After a failed or wasted handshake, calls that need a new connection to that endpoint use the event loop for this
+long.
+"""
 _READ_BYTES = 64 << 10
 """The size of a socket read. It exceeds a TLS record, so that no decrypted bytes stay buffered where poll() misses
 them.
@@ -83,9 +85,13 @@ class BlockingPool:
         try:
             connected = self._connect(endpoint, address)
         except (OSError, ValueError):  # The event loop tries again, and reports the error.
-            self._not_before_s[endpoint] = time.monotonic() + RECONNECT_S
+            self.pause_connecting(endpoint)
             return None
         return BlockingConnection(endpoint, connected, is_accepted=self.pipeline.open_ports.is_open(endpoint))
+
+    def pause_connecting(self, endpoint: str) -> None:
+        """Open no connection to this endpoint for the next RECONNECT_S seconds."""
+        self._not_before_s[endpoint] = time.monotonic() + RECONNECT_S
 
     def put_back(self, connection: BlockingConnection) -> None:
         """Keep a connection for the next request, or close it if the endpoint already has an idle connection."""
@@ -139,6 +145,7 @@ class BlockingExchange:
         """Send the request, and block until the response is complete or SLOW_S has passed."""
         connection = self.connection
         if not connection.is_accepted and self._pool.pipeline.open_ports.needs_accepted_connection(self.call):
+            self._pool.pause_connecting(self.endpoint)  # On a slow network, every write would waste a handshake.
             self._finish(Pending.NOT_SENT, is_reusable=False)
             return self._outcome
         self._unsent = encode_request(self.call, connection.host, self._pool.credentials.headers())

@@ -25,7 +25,7 @@ import aiohappyeyeballs
 from kvstore.api import shared_calls
 from kvstore.api.paths import LIVE
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, connect_error
+from kvstore.backends.cluster.transport.connection_errors import connect_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import NodeResponse, Pending
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
@@ -108,33 +108,28 @@ class Pipeline:
         if self.is_closed:
             raise RuntimeError("this client is closed")
         deadline_s = self.loop.time() + timeout_s
-        while True:
+        connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, deadline_s, connect_s)
+        if not self._may_carry(connection, call):
+            await self._probe_new_connection(connection, deadline_s)
             connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, deadline_s, connect_s)
-            if self._may_carry(connection, call):
-                break
-            if not await self._probe_new_connection(connection, deadline_s):
-                connection = await self._connect_by_name(endpoint, deadline_s, connect_s)
-                break
         return await self._send_on(connection, call, deadline_s)
 
     def _may_carry(self, connection: PipelineConnection, call: Call) -> bool:
         return connection.is_accepted or not self.open_ports.needs_accepted_connection(call)
 
-    async def _probe_new_connection(self, connection: PipelineConnection, deadline_s: float) -> bool:
-        """Make sure that the node has accepted a connection, and put the connection into the pool.
+    async def _probe_new_connection(self, connection: PipelineConnection, deadline_s: float) -> None:
+        """Send a liveness probe on a new connection, which goes into the pool if it is still open afterwards.
 
-        Return False if the endpoint, such as a proxy, closes its connections after each response. Raise NoNodeReachable
-        if the node is shutting down or does not respond.
+        Raise NoNodeReachable if the node is shutting down or does not respond in time.
         """
         try:
             response = await self._send_on(connection, Call("GET", LIVE, {}, b""), deadline_s)
-        except ReadFailed as error:
-            raise NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True) from error
+        except ReadFailed:  # A proxy may drop probes. A node that has closed its port refuses the next connection.
+            return
         except TimeoutError as error:
             raise NoNodeReachable("timeout before the request was sent") from error
         if "KV-Stopping" in response.headers:
             raise NoNodeReachable("the node is shutting down")
-        return "close" not in response.headers.get("Connection", "").lower()
 
     async def _send_on(self, connection: PipelineConnection, call: Call, deadline_s: float) -> NodeResponse:
         exchange = Exchange(connection.endpoint, call, self.loop.create_future())

@@ -100,7 +100,7 @@ class ServerConnection(web.RequestHandler):
         self.is_python_client = False
         """Whether the first request on the connection came from kvstore's Python client."""
         self.refuses_requests = False
-        """True once the stopping node has closed the connection. A request that aiohttp has parsed must not run."""
+        """True once the connection has had its last response. A request that aiohttp has parsed must not run."""
         self.fast_path_busy = False
         """True while a request that bypassed aiohttp is being handled, or while its response waits for a slow client to
         read it.
@@ -328,6 +328,7 @@ class ServerConnection(web.RequestHandler):
     def aiohttp_request_finished(self, keep_alive: bool) -> None:
         """Record that the response to aiohttp's current request has been written."""
         self.aiohttp_serving = False
+        self.refuses_requests |= not keep_alive
         self.idle_since_s = _now_s()
         has_more_input = bool(self.pending_bytes or self.body_bytes_left)
         self.aiohttp_busy = has_more_input or not (self.knows_boundaries and keep_alive)

@@ -5,8 +5,9 @@ GOAWAY of HTTP/2 to say that this request was not read. So the node sends a 503 
 connection. A client that has written a request, or writes one later, reads the 503 as the response to that request,
 and can safely send the request to another node.
 
-Proxies and general HTTP libraries log a response on an idle keep-alive connection as an error, and have their own
-rules for a reused connection that closes. Their idle connections are therefore closed without a response.
+General HTTP libraries may log a response on an idle keep-alive connection as an error, and have their own rules for a
+reused connection that closes. Their idle connections are therefore closed without a response. A proxy that forwards the
+Python client's User-Agent header does get the 503, and discards the idle connection.
 """
 
 from __future__ import annotations
@@ -34,9 +35,10 @@ def has_unread_request(connection: ServerConnection) -> bool:
 
 def close_idle_connection(connection: ServerConnection) -> None:
     """Close a connection that has no request in progress, and make sure that no further request on it runs."""
+    has_ended = connection.refuses_requests  # Clients reject a "Connection: close" response if more bytes follow it.
     connection.refuses_requests = True
     transport = connection.transport
-    if transport is not None and not transport.is_closing():
+    if transport is not None and not (has_ended or transport.is_closing()):
         is_new = connection.idle_since_s is None
         if connection.is_python_client or is_new or has_unread_request(connection):
             transport.write(_stopping_response(connection.dispatcher.next_request_id()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import threading
 from collections.abc import AsyncIterator
@@ -14,18 +15,18 @@ import uvloop
 from aiohttp import web
 
 import kvstore
-from kvstore.api.paths import CALLS
+from kvstore.api.paths import CALLS, LIVE
 from kvstore.api.request_ids import CLUSTER_TIME
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.pool import liveness_probe
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.transport import blocking, open_ports, pipeline_connection
-from kvstore.backends.cluster.transport import connections as client_connections
 from kvstore.server.http import server
 from tests.integration.kvstore.server.http.in_process_node import WRITTEN_MS, HttpNode
 from tests.integration.kvstore.server.http.probes import connections, wait_until
 from tests.support import scripted_node
 from tests.support.http_client import JSON
+from tests.support.patient_probes import use_patient_probes
 
 BOTH_LOOPS = True
 PUT = b"PUT /v1/kv/late HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv"
@@ -34,10 +35,7 @@ TIMEOUT_S = 30
 
 @pytest.fixture(autouse=True)
 def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep the client from failing over because a probe is slow on a busy machine."""
-    probe = NodePool._probe
-    monkeypatch.setattr(NodePool, "_probe", lambda pool, endpoint, _: probe(pool, endpoint, TIMEOUT_S))
-    monkeypatch.setattr(client_connections, "FAILOVER_CONNECT_TIMEOUT_S", TIMEOUT_S)
+    use_patient_probes(monkeypatch)
 
 
 @pytest.fixture
@@ -71,6 +69,13 @@ def stop_before_next_write(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> t
     monkeypatch.setattr(blocking, "encode_request", encode_late)
     monkeypatch.setattr(pipeline_connection, "encode_request", encode_late)
     return stopped
+
+
+async def stop_and_resume_while_draining(node: HttpNode) -> None:
+    """Stop the node's HTTP server, and let the paused writes finish once the server waits for them."""
+    drain = node.server._dispatcher.drain
+    node.server._dispatcher.drain = lambda: node.resume() or drain()
+    await node.server.stop(TIMEOUT_S)
 
 
 @pytest.mark.parametrize("size", [1, 1_000_000])
@@ -135,7 +140,10 @@ async def test_weak_write_in_flight_waits_for_a_node_that_has_closed_its_port(
     assert (list(node.records), other.requests) == ([b"k"], [])
 
 
-async def test_request_that_the_node_has_not_read_yet_is_served_at_shutdown(node: HttpNode) -> None:
+async def test_request_that_the_node_has_not_read_yet_is_served_at_shutdown(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "NEW_CONNECTION_GRACE_S", TIMEOUT_S)
     loop = asyncio.get_running_loop()
     with socket.create_connection(("127.0.0.1", node.port)) as reused:
         reused.setblocking(False)
@@ -168,14 +176,8 @@ async def test_streamed_response_that_ends_during_shutdown_is_followed_by_503(no
     writer.write(blocking.encode_request(Call("POST", CALLS, JSON, body), "localhost", {}))
     assert b"chunked" in await reader.readuntil(b"\r\n\r\n")
     await node.backend.wait_for_calls(2)
-    draining = asyncio.Event()
-    drain = node.server._dispatcher.drain
-    node.server._dispatcher.drain = lambda: draining.set() or drain()
-    stopping = asyncio.create_task(node.server.stop(TIMEOUT_S))
-    await draining.wait()
-    node.resume()
+    await stop_and_resume_while_draining(node)
     assert b"\r\n0\r\n\r\nHTTP/1.1 503" in await reader.read()
-    await stopping
     writer.close()
 
 
@@ -196,7 +198,7 @@ async def test_request_that_is_told_503_at_shutdown_is_not_applied(node: HttpNod
 async def test_weak_write_is_not_lost_on_a_connection_that_the_node_never_accepts(
     other: scripted_node.ScriptedNode, monkeypatch: pytest.MonkeyPatch, is_async: bool
 ) -> None:
-    """The first node acts like a closing port: it resets new connections once their first request has arrived."""
+    """The first node acts like a closing port: it resets the last connection once its first request has arrived."""
     is_closing = False
     reset: list[str] = []
 
@@ -204,6 +206,7 @@ async def test_weak_write_is_not_lost_on_a_connection_that_the_node_never_accept
         async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
             if is_closing:
                 reset.append(request.method)
+                port.close()
                 request.transport.abort()
                 return web.Response()
             response = await super().handle(request)
@@ -221,7 +224,10 @@ async def test_weak_write_is_not_lost_on_a_connection_that_the_node_never_accept
     # The client still trusts the node when it chooses the node, and no longer when it has connected.
     monkeypatch.setattr(liveness_probe, "QUIET_S", TIMEOUT_S)
     monkeypatch.setattr(open_ports, "OPEN_S", 0)
-    async with scripted_node.serve_nodes(ClosingNode(scripted_node.WRITTEN), other) as urls:
+    closing = web.Server(ClosingNode(scripted_node.WRITTEN).handle)
+    port = await asyncio.get_running_loop().create_server(closing, "127.0.0.1", 0)
+    async with port, scripted_node.serve_nodes(other) as (other_url,):
+        urls = [f"http://127.0.0.1:{port.sockets[0].getsockname()[1]}", other_url]
         if is_async:
             async with kvstore.connect(urls, timeout=TIMEOUT_S, routing=False) as client:
                 await client.put("early", "v", consistency="weak")
@@ -233,5 +239,53 @@ async def test_weak_write_is_not_lost_on_a_connection_that_the_node_never_accept
     assert [request.path for request in other.requests] == ["/v1/kv/late"]
 
 
+@pytest.mark.parametrize("probe_response", [b"", b"HTTP/1.0 404 Not Found\r\n\r\n"], ids=["dropped", "rejected"])
+async def test_weak_write_passes_a_proxy_that_does_not_forward_probes(
+    monkeypatch: pytest.MonkeyPatch, probe_response: bytes
+) -> None:
+    class Proxy(scripted_node.ScriptedNode):
+        async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+            if request.path != LIVE:
+                return await super().handle(request)
+            request.transport.write(probe_response)
+            request.transport.close()
+            return web.Response()
+
+    monkeypatch.setattr(open_ports, "OPEN_S", 0)  # Every new connection needs a probe, as it does on a slow network.
+    proxies = [Proxy(scripted_node.WRITTEN), Proxy(scripted_node.WRITTEN)]
+    async with (
+        scripted_node.serve_nodes(*proxies) as urls,
+        kvstore.connect(urls, timeout=TIMEOUT_S, routing=False) as client,
+    ):
+        await client.put("k", "v", consistency="weak")
+    assert [request.path for proxy in proxies for request in proxy.requests] == ["/v1/kv/k"]
+
+
+async def test_synchronous_client_on_a_slow_network_does_not_connect_for_every_weak_write(
+    node: HttpNode, endpoints: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write() -> None:
+        with kvstore.connect(endpoints, timeout=TIMEOUT_S, routing=False) as client:
+            for _ in range(10):
+                client.put("k", "v", consistency="weak")
+
+    monkeypatch.setattr(open_ports, "OPEN_S", 0)
+    monkeypatch.setattr(liveness_probe, "QUIET_S", TIMEOUT_S)
+    monkeypatch.setattr(blocking, "RECONNECT_S", TIMEOUT_S)
+    await asyncio.to_thread(write)
+    assert node.server._listener.opened < 5
+
+
 def test_client_relies_on_an_open_port_for_less_than_the_notice_period() -> None:
     assert open_ports.OPEN_S < server.NOTICE_S
+
+
+async def test_no_503_follows_a_response_that_closes_the_connection(node: HttpNode) -> None:
+    """aiohttp's client rejects a response with "Connection: close" if more bytes arrive together with it."""
+    node.pause_commits()
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    writer.write(blocking.encode_request(Call("PUT", "/v1/kv/k", {}, b"v"), "localhost", {}))
+    await node.backend.wait_for_calls(1)
+    await stop_and_resume_while_draining(node)
+    assert re.findall(rb"HTTP/1.1 \d+", await reader.read()) == [b"HTTP/1.1 200"]
+    writer.close()
