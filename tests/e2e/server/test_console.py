@@ -86,6 +86,7 @@ def card(page: Page, title: str) -> Locator:
 
 def follow(page: Page, name: str) -> None:
     """Assert that the current page fits the phone's width, and then follow a link by keyboard."""
+    expect(page.get_by_label("Token", exact=True)).to_be_hidden()  # The end of a sign-in moves the focus.
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     page.get_by_role("link", name=name, exact=True).press("Enter")
 
