@@ -12,8 +12,10 @@ from tests.support.cluster_harness import wait_until
 from tests.support.http_client import Client, HttpResponse, NoResponse, kv_path, until_ok
 
 REQUEST_TIMEOUT = "2s"
-PAUSE_S = 0.02
-"""The pause after a failed write, so that a writer does not spin while all its nodes are down."""
+PAUSE_S = 0.05
+"""The pause after a write, so that writers do not use all processor time while a test waits for something else."""
+BURST_WRITES = 30
+"""How many writes follow wait_acknowledged() without a pause, so that the next fault meets writes in flight."""
 
 
 @dataclass
@@ -60,6 +62,8 @@ class WriteStream:
         self._query = {"timeout": REQUEST_TIMEOUT, **query}
         self._stopped = threading.Event()
         self.histories = {key: WriteHistory(key) for key in keys}
+        self._burst_ends = dict.fromkeys(self.histories, BURST_WRITES)
+        """For each key, the number of acknowledged writes from which its writer pauses between writes."""
         self._threads = [
             threading.Thread(target=self._write, args=(history, number), daemon=True)
             for number, history in enumerate(self.histories.values())
@@ -80,10 +84,12 @@ class WriteStream:
     def wait_acknowledged(self, count: int) -> None:
         """Wait until every writer has had `count` more writes acknowledged."""
         goals = {key: len(history.acknowledged) + count for key, history in self.histories.items()}
+        self._burst_ends = goals
         wait_until(
             lambda: all(len(self.histories[key].acknowledged) >= goal for key, goal in goals.items()),
             f"{count} more acknowledged writes on each of {', '.join(goals)}",
         )
+        self._burst_ends = {key: len(history.acknowledged) + BURST_WRITES for key, history in self.histories.items()}
 
     def _write(self, history: WriteHistory, first: int) -> None:
         clients = [Client(address) for address in self._addresses]
@@ -100,7 +106,7 @@ class WriteStream:
                 self._stopped.wait(PAUSE_S)
                 continue
             history.record(value, response)
-            if response.status != 200:
+            if response.status != 200 or len(history.acknowledged) >= self._burst_ends[history.key]:
                 self._stopped.wait(PAUSE_S)
         for client in clients:
             client.close()

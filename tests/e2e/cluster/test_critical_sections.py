@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,8 +20,6 @@ WORKERS = 8
 COUNTER_KEYS = {"unfenced": "counter", "fenced": "fenced-counter"}
 """The counter's key for each read mode of lock_worker.py."""
 TTL_S = 1
-PAUSED_S = 3 * TTL_S + 0.5
-"""How long a lock holder stays paused: more than three leases, so that its lease certainly expires."""
 
 
 class LockWorkers:
@@ -106,7 +103,7 @@ def test_no_increment_is_lost_while_nodes_crash_and_lock_holders_are_paused(
         cluster3.restart(victim)
         wait_for_increments(10)
         paused = workers.pause_a_holder(number)
-        time.sleep(PAUSED_S)
+        wait_for_increments(2 * WORKERS)  # The paused holder's lease has expired, and later holders have written.
         os.kill(paused, signal.SIGCONT)
         resumed.add(paused)
         wait_for_increments(10)

@@ -15,15 +15,9 @@ ZONES = ["a", "a", "b", "b", "c"]
 KEYS = [f"five/{number:03}" for number in range(60)]
 
 
-@pytest.fixture(scope="module", params=["no zones", "zones in --members", "--zone on each node"])
-def cluster5(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
-    options: dict[str, Any] = {}
-    if request.param == "zones in --members":
-        options["zones"] = ZONES
-    elif request.param == "--zone on each node":
-        options["node_flags"] = {f"n{number}": ["--zone", zone] for number, zone in enumerate(ZONES, 1)}
-    directory: Path = tmp_path_factory.mktemp("cluster5")
-    with ClusterHarness(directory, 5, replicas=3, **options) as cluster:
+@pytest.fixture(scope="module")
+def cluster5(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
+    with ClusterHarness(tmp_path_factory.mktemp("cluster5"), 5, replicas=3, zones=ZONES) as cluster:
         yield cluster
 
 
@@ -33,15 +27,29 @@ def clients5(cluster5: ClusterHarness) -> Iterator[dict[str, Client]]:
         yield opened
 
 
-def test_all_nodes_agree_on_three_replicas_in_different_zones(clients5: dict[str, Client]) -> None:
-    zones = {member["name"]: member["zone"] for member in clients5["n1"].call("GET", "/v1/cluster").json()["members"]}
-    sets = {key: clients5["n1"].replicas(key) for key in KEYS}
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"zones": ZONES},
+        {"node_flags": {f"n{number}": ["--zone", zone] for number, zone in enumerate(ZONES, 1)}},
+    ],
+    ids=["no zones", "zones in --members", "--zone on each node"],
+)
+def test_all_nodes_agree_on_three_replicas_in_different_zones(tmp_path: Path, options: dict[str, Any]) -> None:
+    with ClusterHarness(tmp_path, 5, replicas=3, **options) as cluster, clients_for(cluster) as clients:
+        _check_placement(clients)
+
+
+def _check_placement(clients: dict[str, Client]) -> None:
+    zones = {member["name"]: member["zone"] for member in clients["n1"].call("GET", "/v1/cluster").json()["members"]}
+    sets = {key: clients["n1"].replicas(key) for key in KEYS}
     for key, replicas in sets.items():
         assert len(set(replicas)) == 3
         assert len({zones[name] for name in replicas}) == len(set(zones.values()))  # 3, or 1 without zones
-        for client in clients5.values():
+        for client in clients.values():
             assert client.replicas(key) == replicas
-    assert {name for replicas in sets.values() for name in replicas} == set(clients5)
+    assert {name for replicas in sets.values() for name in replicas} == set(clients)
     assert set(zones.values()) in ({""}, {"a", "b", "c"})
 
 

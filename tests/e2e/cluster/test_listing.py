@@ -89,6 +89,8 @@ class Churn:
     """Writer threads that keep creating and deleting their own keys, and track which keys certainly exist."""
 
     WRITERS = 4
+    PAUSE_S = 0.01
+    """Without a pause, the writers leave so many tombstones that each listing takes longer than the one before."""
 
     def __init__(self, cluster: ClusterHarness, prefix: str, names: list[str]) -> None:
         self._cluster = cluster
@@ -119,7 +121,7 @@ class Churn:
         client = Client(self._cluster.http_address(self._names[writer % len(self._names)]))
         own_keys: list[str] = []
         for number in itertools.count():
-            if self._stopped.is_set():
+            if self._stopped.wait(self.PAUSE_S):
                 return
             key = f"{self._prefix}{number % 7}/{writer}/{number}"
             if self._succeeds(lambda key=key: client.put(key, b"x").status):

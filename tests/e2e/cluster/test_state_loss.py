@@ -98,10 +98,14 @@ def metric(cluster: ClusterHarness, node: str, name: str) -> float:
 
 def start_and_check_n3(cluster: ClusterHarness, dataset: Dataset) -> None:
     """Start n3 under load, wait until it is ready, and assert that all three nodes end up with the same data."""
-    cluster.spawn("n3")
-    while not is_ready(cluster, "n3"):
+
+    def is_ready_after_more_load() -> bool:
         dataset.write("n1", at_once=True)
         dataset.check("n1", "n2")
+        return is_ready(cluster, "n3")
+
+    cluster.spawn("n3")
+    wait_until(is_ready_after_more_load, "n3 to be ready", 150, interval_s=0.1)
     dataset.check()
     dataset.write("n3", at_once=True, w=3)
     dataset.check()

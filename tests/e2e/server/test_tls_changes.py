@@ -16,7 +16,7 @@ import kvstore
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.steady_load import PAUSE_S, TIMEOUT_S
+from tests.support.steady_load import TIMEOUT_S
 from tests.support.tls_cluster import (
     RecordedCluster,
     client_context,
@@ -29,6 +29,8 @@ from tests.support.tls_cluster import (
 
 KEY = "app/salaries"
 VALUE = b"nobody else's business"
+PAUSE_S = 0.03
+"""The pause between two steps of a client, which leaves processor time for other tests."""
 
 
 @contextmanager

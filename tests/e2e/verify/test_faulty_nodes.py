@@ -53,7 +53,7 @@ def test_verify_reports_a_violation_for_each_injected_bug(
     node: ClusterHarness, tmp_path: Path, bug: str, workload: str, check: str
 ) -> None:
     with FaultyNode(node.url("n1"), bug) as faulty:
-        for time in ("4s", "15s", "40s"):  # on a busy machine, a short run may not expose the bug
+        for time in ("1s", "4s", "15s", "40s"):  # on a busy machine, a short run may not expose the bug
             result = verify(faulty.url, tmp_path, workload, time)
             if result.code == ExitCode.VIOLATION:
                 break
