@@ -18,7 +18,7 @@ import kvstore
 KEYS = 6
 """Six keys are enough for each of three nodes to be the primary of some."""
 CALLS = 6
-PAUSE_S = 0.04
+PAUSE_S = 0.01
 
 
 class ClientLoad:
