@@ -188,8 +188,10 @@ $(VENV)/.runs: $(VENV)/.made pyproject.toml constraints.txt
 	$(PIP) install --quiet -c constraints.txt -e .
 	@touch $@
 
-# `pip install --group` requires pip 25.1.
-$(VENV)/.develops: $(VENV)/.runs
+# `pip install --group` requires pip 25.1. pip would compile the packages on one core, so compileall does it on all
+# cores. As with pip, a file that does not compile is not an error.
+$(VENV)/.develops: $(VENV)/.made pyproject.toml constraints.txt
 	$(PIP) install --quiet --upgrade 'pip>=25.1'
-	$(PIP) install --quiet -c constraints.txt -e . --group dev
-	@touch $@
+	$(PIP) install --quiet --no-compile -c constraints.txt -e . --group dev
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
+	@touch $(VENV)/.runs $@
