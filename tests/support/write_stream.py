@@ -57,7 +57,11 @@ class WriteHistory:
 class WriteStream:
     """A context manager that runs one writer thread per key. Each writer sends its writes to the nodes in rotation."""
 
-    def __init__(self, addresses: Sequence[str], keys: Iterable[str], **query: str | int) -> None:
+    def __init__(
+        self, addresses: Sequence[str], keys: Iterable[str], *, paced: bool = True, **query: str | int
+    ) -> None:
+        """Create the writers. With `paced=False`, they never pause after a successful write."""
+        self._is_paced = paced
         self._addresses = addresses
         self._query = {"timeout": REQUEST_TIMEOUT, **query}
         self._stopped = threading.Event()
@@ -106,7 +110,8 @@ class WriteStream:
                 self._stopped.wait(PAUSE_S)
                 continue
             history.record(value, response)
-            if response.status != 200 or len(history.acknowledged) >= self._burst_ends[history.key]:
+            is_burst_over = len(history.acknowledged) >= self._burst_ends[history.key]
+            if response.status != 200 or (self._is_paced and is_burst_over):
                 self._stopped.wait(PAUSE_S)
         for client in clients:
             client.close()

@@ -35,7 +35,9 @@ def test_no_write_at_any_level_is_lost_when_nodes_crash_one_at_a_time(
 ) -> None:
     addresses = [cluster3.http_address(name) for name in cluster3.names]
     streams = {
-        level: WriteStream(addresses, [f"rounds/{level}/{number}" for number in range(3)], consistency=level)
+        level: WriteStream(
+            addresses, [f"rounds/{level}/{number}" for number in range(3)], paced=False, consistency=level
+        )
         for level in LEVELS
     }
     with streams["strong"], streams["weak"], streams["eventual"]:
@@ -56,7 +58,7 @@ def test_mixed_levels_on_one_key_keep_the_newest_write_when_nodes_crash(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
     addresses = [cluster3.http_address(name) for name in cluster3.names]
-    streams = [WriteStream(addresses, ["mixed/key"], consistency=level) for level in LEVELS]
+    streams = [WriteStream(addresses, ["mixed/key"], paced=False, consistency=level) for level in LEVELS]
     with streams[0], streams[1], streams[2]:
         for victim in cluster3.names:
             for stream in streams:
@@ -77,7 +79,7 @@ def test_no_strong_write_is_lost_when_all_nodes_crash_at_once(
     cluster3: ClusterHarness, clients: dict[str, Client], attempt: int
 ) -> None:
     addresses = [cluster3.http_address(name) for name in cluster3.names]
-    with WriteStream(addresses, [f"all-die/{attempt}/{number}" for number in range(12)]) as stream:
+    with WriteStream(addresses, [f"all-die/{attempt}/{number}" for number in range(12)], paced=False) as stream:
         stream.wait_acknowledged(10)
         cluster3.kill(*cluster3.names)
     for name in cluster3.names:
