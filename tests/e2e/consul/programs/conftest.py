@@ -1,0 +1,42 @@
+"""Fixtures for the tests that run third-party programs on the Consul gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.consul.programs.deployment import Deployment, running_deployment
+from tests.e2e.consul.programs.postgres import PostgresHome, postgres_home
+from tests.support.consul_agent import find_program
+
+# The programs are session fixtures, so that a test is skipped before its cluster starts.
+
+
+@pytest.fixture(scope="session")
+def consul_program() -> str:
+    return find_program("consul")
+
+
+@pytest.fixture(scope="session")
+def tofu_program() -> str:
+    return find_program("tofu")
+
+
+@pytest.fixture(scope="session")
+def traefik_program() -> str:
+    return find_program("traefik")
+
+
+@pytest.fixture(scope="module")
+def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    """Start a cluster and two gateways that the tests of one module share."""
+    with running_deployment(tmp_path_factory.mktemp("deployment")) as started:
+        yield started
+
+
+@pytest.fixture
+def home() -> Iterator[PostgresHome]:
+    """Yield a directory in which Patroni can run PostgreSQL."""
+    with postgres_home() as created:
+        yield created

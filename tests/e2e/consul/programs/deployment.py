@@ -1,0 +1,116 @@
+"""A three-node cluster with TLS and tokens, two gateways in front of it, and helpers that run programs against them."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import kvstore
+from kvstore.tls.authority import Authority
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, clean_environment
+from tests.support.consul_gateway import TIMEOUT_S, GatewayProcess
+from tests.support.tls_cluster import enable_tls
+from tests.support.tokens import ROOT_TOKEN
+
+PREFIXES = ("apps/", "_consul/")
+"""The gateways' token allows only these prefixes, so every program keeps its keys below the first."""
+FOREIGN_VARIABLES = ("CONSUL_", "TF_", "TOFU_", "OTEL_", "TRAEFIK_", "PATRONI", "PG")
+"""The prefixes of the variables that could point a program at one of the developer's own servers."""
+
+
+def program_environment(home: Path, **more: str) -> dict[str, str]:
+    """Return an environment without the developer's settings and proxies, and with update checks turned off."""
+    inherited = {
+        name: value
+        for name, value in clean_environment().items()
+        if not name.startswith(FOREIGN_VARIABLES) and not name.lower().endswith("_proxy")
+    }
+    return inherited | {"HOME": str(home), "CHECKPOINT_DISABLE": "1"} | more
+
+
+def run(command: Sequence[str], environment: Mapping[str, str], exit_code: int = 0) -> str:
+    """Run a command, assert its exit code, and return its output. An expected failure returns the error output."""
+    done = subprocess.run(
+        command,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    assert done.returncode == exit_code, f"{command}\n{done.stdout[-3000:]}{done.stderr[-3000:]}"
+    return (done.stderr if exit_code else done.stdout).strip()
+
+
+@contextmanager
+def running(command: Sequence[str], environment: Mapping[str, str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command in the directory of its log. At the end, kill its process group and print the end of the log."""
+    with log.open("ab") as output:
+        process = subprocess.Popen(
+            command,
+            cwd=log.parent,
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+    with process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            print(f"--- {log.name} ---\n{log.read_text(errors='replace')[-5000:]}")
+
+
+class Deployment:
+    """The running cluster, its gateways, and a client of kvstore's own API."""
+
+    def __init__(self, cluster: ClusterHarness, gateways: list[GatewayProcess], client: kvstore.Client) -> None:
+        self.cluster = cluster
+        self.gateways = gateways
+        self.addresses = [f"127.0.0.1:{gateway.port}" for gateway in gateways]
+        self.client = client
+        self._victims = itertools.cycle(cluster.names)
+        self._killed: str | None = None
+
+    def keep_one_node_down(self) -> None:
+        """Kill a node, unless one is already down."""
+        if not self._killed:
+            self.kill_next_node()
+
+    def kill_next_node(self) -> None:
+        """Kill a node and leave it down. Each call first restarts the previous node, so three calls cover all nodes."""
+        if self._killed:
+            self.cluster.restart(self._killed)
+        self._killed = next(self._victims)
+        self.cluster.kill(self._killed)
+
+
+@contextmanager
+def running_deployment(directory: Path) -> Iterator[Deployment]:
+    """Start the cluster and the gateways, and kill them at the end."""
+    (directory / "root.token").write_text(ROOT_TOKEN)
+    authority = Authority(directory / "certs")
+    cluster = ClusterHarness(directory, flags=["--root-token-file", str(directory / "root.token")])
+    with ExitStack() as stack:
+        stack.enter_context(enable_tls(cluster, authority))
+        client = stack.enter_context(
+            kvstore.connect(cluster.endpoints, token=ROOT_TOKEN, ca=authority.cert, timeout=TIMEOUT_S)
+        )
+        token_file = str(directory / "gateway.token")
+        permissions = [f"--allow={right}:{prefix}" for prefix in PREFIXES for right in ("read", "write")]
+        cli = Cli(cluster.endpoints, {"KVSTORE_TOKEN": ROOT_TOKEN, "KVSTORE_CA": str(authority.cert)})
+        created = cli("token", "create", "gateway", "--out", token_file, *permissions)
+        assert created.code == 0, created.err
+        variables = {"KVSTORE_TOKEN_FILE": token_file, "KVSTORE_CA": str(authority.cert)}
+        gateways = [stack.enter_context(GatewayProcess(cluster.endpoints, **variables)) for _ in range(2)]
+        yield Deployment(cluster, gateways, client)

@@ -1,0 +1,109 @@
+"""Runs the code blocks of the Patroni and OpenTofu guides, with other ports. Run it with `make compat`.
+
+The section "Install" is left out, because `make compat` has installed the programs.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from tests.e2e.consul.programs.deployment import program_environment
+from tests.e2e.consul.programs.opentofu import LOCKED
+from tests.e2e.consul.programs.postgres import PostgresHome
+from tests.e2e.deploy.production_guide import Shell
+from tests.support.ports import PortBlock
+from tests.support.repository import ROOT
+
+PORT_OFFSETS = {"700": 0, "710": 10, "801": 20, "544": 30, "850": 40}
+"""The guides' ports without their last digit, which is often `$n`, and where they go in a block of free ports."""
+
+
+class Reader:
+    """Follows a guide section by section in one shell."""
+
+    def __init__(self, shell: Shell, guide: str) -> None:
+        self.shell = shell
+        sections = re.split(r"^##+ ", (ROOT / "docs/guides" / guide).read_text("utf-8"), flags=re.MULTILINE)
+        self.unread = {
+            section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
+            for section in sections
+            if "```" in section
+        }
+
+    def follow(self, heading: str) -> str:
+        """Run the code blocks of a section, and return their output."""
+        return "\n".join(self.shell(block) for block in self.unread.pop(heading))
+
+    def check_unit(self) -> None:
+        """Run the command of the guide's systemd unit on the guide's cluster, and check that it can use its token."""
+        (unit,) = self.unread.pop("In production")
+        assert self.shell(f"(unset ${{!KVSTORE_*}}; {_unit_command(unit)}) > unit.log 2>&1 & unit=$!") == ""
+        self.shell("until curl -fs http://127.0.0.1:8501/v1/status/leader; do kill -0 $unit; sleep 0.2; done")
+        self.shell("curl -fsS http://127.0.0.1:8501/v1/session/list")
+
+
+def _unit_command(unit: str) -> str:
+    """Translate the unit into shell commands that use the guide's files and nodes, and a second gateway port."""
+    unit = re.sub(r"10\.0\.0\.(\d):7001", r"127.0.0.1:700\1", unit).replace(":8500", ":8501")
+    unit = unit.replace("/opt/kvstore/bin/", "").replace("/etc/kvstore/ca.pem", "certs/ca.pem")
+    for name, file in re.findall(r"^LoadCredential=(.*):(?:/etc/kvstore/)?(.*)", unit, re.MULTILINE):
+        unit = unit.replace(f"%d/{name}", file)
+    variables = " ".join(re.findall(r"^Environment=(.*)", unit, re.MULTILINE))
+    (command,) = re.findall(r"^ExecStart=(.*)", unit, re.MULTILINE)
+    return f"exec env {variables} {command}"
+
+
+@contextmanager
+def reading(guide: str, environment: Mapping[str, str], ports: PortBlock) -> Iterator[Reader]:
+    """Open a shell in the home directory of `environment`, and check at the end that every section was followed."""
+    replacements = {
+        f"127.0.0.1:{start}": f"127.0.0.1:{(ports.base + offset) // 10}" for start, offset in PORT_OFFSETS.items()
+    }
+    home = Path(environment["HOME"])
+    with closing(Shell(replacements, environment, home)) as shell:
+        reader = Reader(shell, guide)
+        try:
+            yield reader
+        finally:
+            for log in home.glob("*-demo/*.log"):
+                print(f"--- {log.name} ---\n{log.read_text(errors='replace')[-3000:]}")
+        assert [*reader.unread] == ["Install"]
+        assert shell("jobs -pr") == ""
+
+
+def test_patroni_guide(home: PostgresHome, ports: PortBlock) -> None:
+    with reading("patroni.md", home.environment, ports) as reader:
+        reader.follow("Start kvstore")
+        reader.follow("Start the gateway")
+        reader.shell("umask 022")
+        home.hand_over()
+
+        assert re.search(r"pg1 .* Leader .*\n.* pg2 .* Sync Standby", reader.follow("Start PostgreSQL"))
+        assert re.search(r"pg1 .* Sync Standby .*\n.* pg2 .* Leader", reader.follow("Switch over"))
+        output = reader.follow("Fail over")
+        assert "still here" in output
+        assert re.search(r"pg1 .* Leader .*\n.* pg2 .* Sync Standby", output)
+
+        reader.check_unit()
+        reader.follow("Stop")
+        assert not [*home.directory.rglob("postmaster.pid")]
+
+
+def test_opentofu_guide(tofu_program: str, ports: PortBlock, tmp_path: Path) -> None:
+    path = os.pathsep.join([str(Path(sys.executable).parent), str(Path(tofu_program).parent), os.environ["PATH"]])
+    with reading("opentofu.md", program_environment(tmp_path, PATH=path), ports) as reader:
+        reader.follow("Start kvstore")
+        reader.follow("Start the gateway")
+
+        assert reader.follow("Store the state").endswith('"hello"')
+        assert LOCKED in reader.follow("Lock the state")
+        assert "No changes" in reader.follow("Recover from a crashed run")
+        assert "tofu/demo-env:staging" in reader.follow("Use workspaces")
+
+        reader.check_unit()
+        reader.follow("Stop")
