@@ -15,9 +15,10 @@ from dataclasses import dataclass, field, replace
 from aiohttp import web
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, QuorumUnavailable, ReadFailed, Unavailable
+from kvstore.errors import KvstoreError, QuorumUnavailable
 from kvstore.tools.consul.http import parsing, responses
 from kvstore.tools.consul.http.watches import Scope, Watches
+from kvstore.tools.consul.store.write_queue import OUTAGE_ERRORS
 from kvstore.values import Consistency
 
 WAIT_S_DEFAULT = 300.0
@@ -131,7 +132,7 @@ class Queries:
     async def _run(self, query: Query) -> Result:
         try:
             result = await (self._read_unless_unavailable(query) if query.may_be_stale else query.read("strong"))
-        except (Unavailable, NoNodeReachable, ReadFailed, OutcomeUnknown):
+        except OUTAGE_ERRORS:
             if not query.may_be_stale:
                 raise
             return replace(await query.read("weak"), is_stale=True)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, NotAllowed
@@ -12,9 +15,11 @@ from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.http import access, parsing, responses, unsupported
 from kvstore.tools.consul.http.kv_routes import KeyRoutes
 from kvstore.tools.consul.http.queries import Queries
+from kvstore.tools.consul.http.sending import Sender
 from kvstore.tools.consul.http.session_routes import SessionRoutes
 from kvstore.tools.consul.http.watches import Watches
 from kvstore.tools.consul.settings import Settings
+from kvstore.tools.consul.store.pauses import Pauses
 from kvstore.tools.consul.store.reader import Reader
 from kvstore.tools.consul.store.sessions import Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
@@ -32,6 +37,11 @@ Handler = Callable[[web.Request, str], Awaitable[web.Response]]
 """Handles a request. The second argument is the part of the path that follows the route."""
 
 
+def _is_not_a_malformed_request(record: logging.LogRecord) -> bool:
+    """Keep malformed requests out of the log. The caller gets the error, and the request may contain a token."""
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+
+
 class Gateway:
     """A server for Consul's key-value, session and transaction API."""
 
@@ -41,12 +51,14 @@ class Gateway:
         self._settings = settings
         self._keys = keys = StateKeys(settings.state_prefix)
         sessions = Sessions(client, keys, settings.clock_allowance_s)
-        writer = Writer(client, keys, sessions)
+        self._pauses = pauses = Pauses(client, keys)
+        writer = Writer(client, keys, sessions, pauses)
         self._sweeper = Sweeper(client, keys, sessions, writer)
         self._watches = Watches(client, keys, settings.waiters_max)
+        self._sender = Sender()
         self._requests = 0
         queries = Queries(client, self._watches)
-        kv = KeyRoutes(Reader(client, keys, sessions, writer), writer, queries)
+        kv = KeyRoutes(Reader(client, keys, sessions, writer, pauses), writer, queries)
         session = SessionRoutes(settings, keys, sessions, self._sweeper, queries)
         self._routes: dict[str, dict[str, Handler]] = {
             "/v1/kv/": {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete},
@@ -64,6 +76,7 @@ class Gateway:
 
     async def serve(self, on_listening: Callable[[int], None]) -> None:
         """Serve requests until the task is cancelled. `on_listening` is called with the port."""
+        logging.getLogger("aiohttp.server").addFilter(_is_not_a_malformed_request)
         app = web.Application()
         app.router.add_route("*", r"/{path:[\s\S]*}", self._handle)
         # Cancelling a handler when its caller disconnects frees the place of a blocking query.
@@ -75,12 +88,12 @@ class Gateway:
             settings = self._settings
             await web.TCPSite(runner, settings.host, settings.port, ssl_context=settings.tls, backlog=4_096).start()
             on_listening(runner.addresses[0][1])
-            await self._sweeper.run()
+            await asyncio.gather(self._sweeper.run(), self._pauses.follow())
         finally:
             self._watches.stop()
             await runner.cleanup()
 
-    async def _handle(self, request: web.Request) -> web.Response:
+    async def _handle(self, request: web.Request) -> web.StreamResponse:
         self._requests += 1
         try:
             access.check_caller(request, self._settings)
@@ -88,7 +101,7 @@ class Gateway:
                 raise GatewayError(429, f"Too many requests: {REQUESTS_MAX:,} are in progress. Retry later.")
             handler, rest = self._route(request.method, parsing.request_path(request))
             unsupported.refuse_unsupported_parameters(request, self._settings.datacenter)
-            return await handler(request, rest)
+            return await self._sender.send(request, await handler(request, rest))
         except (GatewayError, KvstoreError) as error:
             return responses.error_response(error)
         finally:

@@ -7,24 +7,33 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
+from kvstore.api.limits import OPERATIONS_MAX
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import KvstoreError, NotAllowed
+from kvstore.errors import KvstoreError, NotAllowed, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import KeyEntry
+from kvstore.tools.consul.store.pauses import PAUSE_S_MAX, Pauses
 from kvstore.tools.consul.store.sessions import Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
-from kvstore.tools.consul.store.writer import RETRY_S, Writer, read_atomically
+from kvstore.tools.consul.store.writer import Writer, read_atomically
 from kvstore.values import Consistency, Delete, Entry, Value
 
 LISTING_BYTES_MAX = 128 << 20
 """The most memory that one listing may take, counting its keys, its values and ENTRY_OVERHEAD_BYTES per key."""
 ENTRY_OVERHEAD_BYTES = 200
+RETRY_S = 10.0
+"""How long a listing starts again after changes. A listing always gets to use its whole pause."""
 BUSY_KEYS_MAX = 32
 """The most keys that a listing reads in a transaction because they keep changing."""
 ROUNDS_BEFORE_PAUSE = 2
-"""After this many rounds that saw changes, a listing pauses this gateway's writes to the prefix."""
+"""After this many rounds that saw changes, a listing pauses the gateways' writes to the prefix."""
+PAUSE_ROUNDS = 4
+PAUSE_EXTRA_S = 2.0
+"""A pause has time for PAUSE_ROUNDS rounds, and this much for the writes that have already started."""
+ROUNDS_BEFORE_READING_ALL = 4
+"""After this many rounds, a listing reads all its keys in one transaction, if they fit."""
 CONCURRENT_LISTINGS_MAX = 16
 """A node reserves memory for each page of values, and rejects further listings when that memory is used up."""
 LISTING_QUEUE_S = 30.0
@@ -34,11 +43,14 @@ DELETES_PER_BATCH = 500
 class Reader:
     """Reads single keys and listings."""
 
-    def __init__(self, client: AsyncClient, keys: StateKeys, sessions: Sessions, writer: Writer) -> None:
+    def __init__(
+        self, client: AsyncClient, keys: StateKeys, sessions: Sessions, writer: Writer, pauses: Pauses
+    ) -> None:
         self._client = client
         self._keys = keys
         self._sessions = sessions
         self._writer = writer
+        self._pauses = pauses
         self._listing_slots = asyncio.Semaphore(CONCURRENT_LISTINGS_MAX)
 
     async def get(self, key: str, consistency: Consistency) -> KeyEntry | None:
@@ -57,9 +69,12 @@ class Reader:
                 return [*(await self._list_once(prefix, separator, values, consistency)).values()]
             deadline = asyncio.get_running_loop().time() + RETRY_S
             while True:
+                has_run_out = asyncio.get_running_loop().time() >= deadline
                 entries = await self._list_one_moment(prefix, separator, values, deadline)
                 if not await self._release_ended(entries):
                     return entries
+                if has_run_out:
+                    raise _kept_changing(prefix)
 
     async def delete_prefix(self, prefix: str) -> None:
         """Delete the keys with a prefix, one batch at a time."""
@@ -96,29 +111,37 @@ class Reader:
         Keys that keep changing need not agree, because they are read atomically at that moment. A key that exists only
         between the two listings goes unnoticed, so the transactions that create or delete keys also write a marker.
         """
+        now = asyncio.get_running_loop().time
         busy_keys: set[str] = set()
         markers = await self._transaction_markers(prefix)
         previous = await self._list_once(prefix, separator, False, "strong")
         rounds = 0
-        with ExitStack() as stack:
+        async with AsyncExitStack() as stack:
             while True:
-                busy_values = await read_atomically(self._client, busy_keys)
+                round_start = now()
+                try:
+                    busy_values = await read_atomically(self._client, busy_keys)
+                except TooLarge:
+                    busy_keys, busy_values = set(), {}
                 newer_markers = await self._transaction_markers(prefix) if rounds else markers
                 current = await self._list_once(prefix, separator, values, "strong")
                 changed = {key for key, _ in _versions(previous.values()) ^ _versions(current.values())}
                 if changed <= busy_keys and await self._transaction_markers(prefix) <= markers:
                     unchanged = [entry for key, entry in current.items() if key not in busy_keys]
                     return sorted([*unchanged, *busy_values.values()], key=lambda entry: entry.key)
-                if asyncio.get_running_loop().time() >= deadline:
-                    message = f"Timeout: the keys below {prefix!r} kept changing while they were listed. Retry later."
-                    raise GatewayError(500, message)
-                busy_keys |= {key for key in changed if not separator or separator not in key[len(prefix) :]}
-                if len(busy_keys) > BUSY_KEYS_MAX:
-                    busy_keys.clear()
-                previous, markers = current, newer_markers
                 rounds += 1
                 if rounds == ROUNDS_BEFORE_PAUSE:
-                    stack.enter_context(self._writer.queue.paused(prefix))
+                    pause_s = min(PAUSE_ROUNDS * (now() - round_start) + PAUSE_EXTRA_S, PAUSE_S_MAX)
+                    await stack.enter_async_context(self._pauses.paused(prefix, pause_s))
+                    deadline = max(deadline, now() + pause_s)
+                elif rounds > ROUNDS_BEFORE_PAUSE and now() >= deadline:
+                    raise _kept_changing(prefix)
+                reads_all = rounds >= ROUNDS_BEFORE_READING_ALL and len(current) <= OPERATIONS_MAX
+                suspects = changed | current.keys() if reads_all else changed
+                busy_keys |= {key for key in suspects if not separator or separator not in key[len(prefix) :]}
+                if len(busy_keys) > (OPERATIONS_MAX if reads_all else BUSY_KEYS_MAX):
+                    busy_keys.clear()
+                previous, markers = current, newer_markers
 
     async def _transaction_markers(self, prefix: str) -> set[tuple[str, str]]:
         try:
@@ -156,6 +179,10 @@ class Reader:
         ended = await self._sessions.ended(entry.session for entry in held)
         await self._writer.release_ended([entry.key for entry in held if entry.session in ended])
         return bool(ended)
+
+
+def _kept_changing(prefix: str) -> GatewayError:
+    return GatewayError(500, f"Timeout: the keys below {prefix!r} kept changing while they were listed. Retry later.")
 
 
 def _versions(entries: Iterable[Entry]) -> set[tuple[str, str]]:

@@ -6,15 +6,15 @@ same moment. A second key outlives the session by its lock-delay, and so tells h
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 import msgspec
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import ConditionFailed
+from kvstore.errors import ConditionFailed, Unsupported
 from kvstore.tools.consul.store.state_keys import StateKeys
-from kvstore.values import Compare, Consistency, Delete, Put
+from kvstore.values import Compare, Consistency, Delete, Entry, Put, Value
 
 LOCK_DELAY_S_MAX = 60.0
 """Consul accepts a longer lock-delay, but applies only this much."""
@@ -42,6 +42,13 @@ class Session(msgspec.Struct, frozen=True):
         return min(max(self.lock_delay_ns / 1e9, TTL_STEP_S), LOCK_DELAY_S_MAX) if self.lock_delay_ns > 0 else 0
 
 
+def decode_session(stored: Value | Entry | None) -> Session | None:
+    """Return the session that a key describes, or None if the key is missing or no gateway has written it."""
+    with suppress(ValueError):
+        return stored.json(Session) if stored else None
+    return None
+
+
 class Sessions:
     """The sessions that all gateways with the same state prefix share."""
 
@@ -59,13 +66,12 @@ class Sessions:
 
     async def get(self, session_id: str, consistency: Consistency = "strong") -> Session | None:
         """Return a session, or None if it has ended."""
-        stored = await self._client.get(self._keys.session(session_id), consistency=consistency)
-        return stored.json(Session) if stored else None
+        return decode_session(await self._client.get(self._keys.session(session_id), consistency=consistency))
 
     async def get_all(self, consistency: Consistency) -> list[Session]:
         """Return all sessions, ordered by id."""
         listing = self._client.list(self._keys.sessions, values=True, consistency=consistency)
-        return [entry.json(Session) async for entry in listing]
+        return [session async for entry in listing if (session := decode_session(entry))]
 
     async def ended(self, session_ids: Iterable[str]) -> set[str]:
         """Return those of the given sessions that have ended. A session that has ended never comes back."""
@@ -83,21 +89,40 @@ class Sessions:
 
     async def destroy(self, session_id: str) -> None:
         """End a session and start its lock-delay. The caller should then release the session's keys."""
-        if (session := await self.get(session_id)) is None:
-            return
         key = self._keys.session(session_id)
-        if not session.lock_delay_s:
+        if (stored := await self._client.get(key)) is None:
+            return
+        if (session := decode_session(stored)) is None or not session.lock_delay_s:
             await self._client.delete(key)
             return
         delay = Put(self._keys.session_delay(session_id), str(session.lock_delay_s), ttl=session.lock_delay_s)
         with suppress(ConditionFailed):  # The session has ended in the meantime.
-            await self._client.txn([Delete(key), delay], [Compare(key, exists=True)])
+            await self.commit_with_delays([Delete(key), delay], [Compare(key, exists=True)])
 
     async def remaining_delays(self, session_ids: Iterable[str]) -> dict[str, float]:
         """Return the seconds of lock-delay that are left for each ended session that has any."""
         ids = {self._keys.session_delay(session_id): session_id for session_id in session_ids}
-        stored = await self._client.get_many(ids)
-        return {ids[key]: min((delay.expires_in or 0) + TTL_STEP_S, delay.json(float)) for key, delay in stored.items()}
+        delays_s = {}
+        for key, stored in (await self._client.get_many(ids)).items():
+            with suppress(ValueError):  # No gateway has written this value.
+                left_s = min((stored.expires_in or 0) + TTL_STEP_S, stored.json(float), LOCK_DELAY_S_MAX)
+                delays_s[ids[key]] = max(left_s, TTL_STEP_S)
+        return delays_s
+
+    async def commit_with_delays(self, writes: Sequence[Put | Delete], conditions: Sequence[Compare]) -> None:
+        """Run a transaction that starts lock-delays. On etcd, round them up to the shortest TTL that it allows."""
+        try:
+            await self._client.txn(writes, conditions)
+        except Unsupported as error:
+            if error.feature != "ttl":
+                raise
+            rounded = [
+                Put(write.key, write.value, ttl=max(write.ttl, error.fields["limit"]))
+                if isinstance(write, Put) and isinstance(write.ttl, float)
+                else write
+                for write in writes
+            ]
+            await self._client.txn(rounded, conditions)
 
     def _lifetime_s(self, session: Session) -> float:
         """Return how long a session lives without a renewal.

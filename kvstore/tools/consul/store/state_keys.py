@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 
 from kvstore.tools.consul.errors import GatewayError
+from kvstore.values import Value
 
 MARKER_PATH_BYTES_MAX = 700
 """A transaction marker contains only this much of a path, so that the marker's own key stays within the key limit."""
@@ -19,6 +20,7 @@ class StateKeys:
         """The lowest key that sorts after all state keys."""
         self.sessions = f"{prefix}sessions/"
         self.held = f"{prefix}held/"
+        self.pauses = f"{prefix}pauses/"
 
     def refuse_reserved(self, key: str) -> None:
         """Raise GatewayError if a caller's key or prefix lies within the state prefix."""
@@ -36,6 +38,11 @@ class StateKeys:
     def held_key(self, session_id: str, key: str) -> str:
         """Return the key that records that the session holds `key`. Its value is `key`."""
         return f"{self.held}{session_id}/{_digest(key)}"
+
+    def key_of_record(self, record: Value) -> str | None:
+        """Return the key that a record below `held` names, or None if no gateway has written the record."""
+        key = record.value.decode(errors="replace")
+        return key if record.key.endswith(_digest(key)) else None
 
     def lock_delay(self, key: str) -> str:
         """Return the key that exists for as long as a lock-delay prevents acquiring `key`."""

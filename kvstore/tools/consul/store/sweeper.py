@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
+from collections.abc import Awaitable, Callable
+from itertools import islice
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import KvstoreError, NotAllowed
+from kvstore.errors import BadRequest, KvstoreError, NotAllowed
 from kvstore.tools.consul.errors import GatewayError
+from kvstore.tools.consul.store.entries import SESSION_ID
 from kvstore.tools.consul.store.sessions import Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
-from kvstore.tools.consul.store.writer import Writer
+from kvstore.tools.consul.store.writer import KEYS_PER_RELEASE, Writer
 from kvstore.values import Delete
 
 FULL_SWEEP_PERIOD_S = 60.0
@@ -31,45 +35,80 @@ class Sweeper:
         self._keys = keys
         self._sessions = sessions
         self._writer = writer
-        self._is_failing = False
+        self._ended: dict[str, None] = {}
+        """The ids of the sessions to sweep. The newest go first, so that a backlog does not delay a failover."""
+        self._has_work = asyncio.Event()
+        self._last_warning = -FULL_SWEEP_PERIOD_S
 
     async def run(self) -> None:
         """Sweep until the task is cancelled."""
+        await asyncio.gather(self._repeat(self._follow_sessions), self._repeat(self._sweep_ended))
+
+    async def sweep(self, *session_ids: str) -> None:
+        """Release all keys of sessions that have ended."""
+        while True:
+            pages = await asyncio.gather(*map(self._record_names, session_ids))
+            records = await self._client.get_many(name for page in pages for name in page)
+            await self._writer.release_ended([*filter(None, map(self._keys.key_of_record, records.values()))])
+            # A record remains if its key was overwritten through kvstore's own API, or removed by a recursive delete.
+            remaining = [Delete(name) for name in await self._client.get_many(records)]
+            for start in range(0, len(remaining), RECORDS_PER_PAGE):
+                for result in await self._client.batch(remaining[start : start + RECORDS_PER_PAGE]):
+                    if isinstance(result, KvstoreError):
+                        raise result
+            if all(len(page) < RECORDS_PER_PAGE for page in pages):
+                return
+
+    async def _record_names(self, session_id: str) -> list[str]:
+        return [
+            entry.key async for entry in self._client.list(f"{self._keys.held}{session_id}/", limit=RECORDS_PER_PAGE)
+        ]
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
         while True:
             try:
-                await self._follow_sessions()
-            except (KvstoreError, GatewayError, ValueError) as error:
-                if not self._is_failing:
-                    log.warning("cannot release the keys of ended sessions, and will keep trying: %s", error)
-                self._is_failing = True
+                await work()
+            except (KvstoreError, GatewayError) as error:
+                self._warn(error)
                 await asyncio.sleep(FULL_SWEEP_PERIOD_S if isinstance(error, NotAllowed) else RETRY_S)
 
-    async def sweep(self, session_id: str) -> None:
-        """Release all keys of a session that has ended."""
-        prefix = f"{self._keys.held}{session_id}/"
-        while records := [entry async for entry in self._client.list(prefix, values=True, limit=RECORDS_PER_PAGE)]:
-            await self._writer.release_ended([record.text for record in records])
-            # A record remains if its key was overwritten through kvstore's own API, or removed by a recursive delete.
-            remaining = await self._client.get_many(record.key for record in records)
-            for result in await self._client.batch([Delete(key) for key in remaining]) if remaining else ():
-                if isinstance(result, KvstoreError):
-                    raise result
-
     async def _follow_sessions(self) -> None:
-        now = asyncio.get_running_loop().time
+        """Note each session that ends, and check all holders at the start and from time to time."""
         async with self._client.watch(self._keys.sessions, max_outage=RETRY_S) as watch:
+            now = asyncio.get_running_loop().time
             while True:
-                await self._sweep_all()
+                folders = self._client.list(self._keys.held, delimiter="/")
+                names = [folder.key.removeprefix(self._keys.held).removesuffix("/") async for folder in folders]
+                for session_id in await self._sessions.ended(name for name in names if re.fullmatch(SESSION_ID, name)):
+                    self._note_ended(session_id)
                 next_full_sweep = now() + FULL_SWEEP_PERIOD_S
                 while now() < next_full_sweep and (event := await watch.next(max(0, next_full_sweep - now()))):
                     if event.kind != "put":
-                        await self.sweep(event.key.removeprefix(self._keys.sessions))
+                        self._note_ended(event.key.removeprefix(self._keys.sessions))
 
-    async def _sweep_all(self) -> None:
-        folders = self._client.list(self._keys.held, delimiter="/")
-        holders = [folder.key.removeprefix(self._keys.held).removesuffix("/") async for folder in folders]
-        for session_id in await self._sessions.ended(holders):
-            await self.sweep(session_id)
-        if self._is_failing:
-            log.warning("the keys of ended sessions are being released again")
-        self._is_failing = False
+    def _note_ended(self, session_id: str) -> None:
+        self._ended[session_id] = None
+        self._has_work.set()
+
+    async def _sweep_ended(self) -> None:
+        """Sweep the next group of ended sessions. If kvstore is unavailable, the group stays in the backlog."""
+        while not self._ended:
+            self._has_work.clear()
+            await self._has_work.wait()
+        group = [*islice(reversed(self._ended), KEYS_PER_RELEASE)]
+        ended = await self._sessions.ended(group)  # A restore from a backup can bring a session back.
+        try:
+            await self.sweep(*ended)
+        except (NotAllowed, BadRequest):  # One session that cannot be swept must not hold up the others.
+            for session_id in ended:
+                try:
+                    await self.sweep(session_id)
+                except (NotAllowed, BadRequest) as error:
+                    self._warn(error)
+        for session_id in group:
+            del self._ended[session_id]
+
+    def _warn(self, error: Exception) -> None:
+        if (now := asyncio.get_running_loop().time()) - self._last_warning >= FULL_SWEEP_PERIOD_S:
+            self._last_warning = now
+            log.warning("cannot release the keys of ended sessions, and will keep trying: %s", error)

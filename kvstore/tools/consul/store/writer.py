@@ -17,16 +17,17 @@ from dataclasses import replace
 from itertools import pairwise
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import ConditionFailed
+from kvstore.errors import ConditionFailed, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import SESSION_ID, KeyEntry
 from kvstore.tools.consul.store.operations import Draft, Operation
-from kvstore.tools.consul.store.sessions import Session, Sessions
+from kvstore.tools.consul.store.pauses import Pauses
+from kvstore.tools.consul.store.sessions import Sessions, decode_session
 from kvstore.tools.consul.store.state_keys import StateKeys
 from kvstore.tools.consul.store.write_queue import WriteQueue
 from kvstore.values import Compare, Delete, Get, Put, Value
 
-RETRY_S = 10.0
+RETRY_S = 60.0
 """How long a write may wait for other writes and retry after conflicts."""
 BACKOFF_S_MAX = 0.02
 """The longest random pause after a conflict with another gateway or client."""
@@ -39,12 +40,12 @@ MARKER_TTL_S = 120.0
 class Writer:
     """Changes keys according to Consul's rules."""
 
-    def __init__(self, client: AsyncClient, keys: StateKeys, sessions: Sessions) -> None:
+    def __init__(self, client: AsyncClient, keys: StateKeys, sessions: Sessions, pauses: Pauses) -> None:
         self._client = client
         self._keys = keys
         self._sessions = sessions
         self._random = random.Random()
-        self.queue = WriteQueue()
+        self._queue = WriteQueue(pauses)
 
     async def run(self, operations: Sequence[Operation]) -> Draft:
         """Apply all operations atomically, or none if the result has failures."""
@@ -55,12 +56,12 @@ class Writer:
         session_keys = {self._keys.session(lock.session) for lock in locks if re.fullmatch(SESSION_ID, lock.session)}
         delay_keys = {self._keys.lock_delay(lock.key): lock.key for lock in locks}
         deadline = asyncio.get_running_loop().time() + RETRY_S
-        async with self.queue.writing(keys | session_keys, deadline):
+        async with self._queue.writing(keys | session_keys, deadline):
             while True:
                 stored = await read_atomically(self._client, keys)
                 if not await self._release_ended(stored):
                     state = await self._client.get_many([*session_keys, *delay_keys])
-                    sessions = [state[key].json(Session) for key in session_keys if key in state]
+                    sessions = [session for key in session_keys if (session := decode_session(state.get(key)))]
                     draft = Draft(
                         _decode(stored),
                         {session.id: session.behavior for session in sessions},
@@ -81,7 +82,7 @@ class Writer:
         for start in range(0, len(keys), KEYS_PER_RELEASE):
             group = keys[start : start + KEYS_PER_RELEASE]
             deadline = asyncio.get_running_loop().time() + RETRY_S
-            async with self.queue.writing(group, deadline):
+            async with self._queue.writing(group, deadline):
                 while await self._release_ended(await self._client.get_many(group)):
                     await self._back_off(deadline)
 
@@ -99,8 +100,14 @@ class Writer:
         writes = [write for key in keys for write in self._writes_of(key, draft, stored)]
         delayed = [key for key in keys if holders[key] in delays_s]
         writes += [Put(self._keys.lock_delay(key), key, ttl=delays_s[holders[key]]) for key in delayed]
-        with suppress(ConditionFailed):
-            await self._client.txn(writes, [Compare(key, version=stored[key]) for key in keys])
+        try:
+            with suppress(ConditionFailed):
+                await self._sessions.commit_with_delays(writes, [Compare(key, version=stored[key]) for key in keys])
+        except TooLarge:  # etcd allows only small transactions.
+            if len(keys) == 1:
+                raise
+            for half in (keys[::2], keys[1::2]):
+                await self._release_ended({key: stored[key] for key in half})
         return True
 
     async def _commit(self, draft: Draft, stored: Mapping[str, Value], conditions: Sequence[Compare]) -> Draft:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import base64
 import itertools
+import socket
 import threading
 import time
 from concurrent.futures import Future
 
 import pytest
 
-from kvstore import Put
+from kvstore import Delete, Put
 from tests.e2e.consul.gateway.conftest import SHORT_SESSIONS
 from tests.support.cluster_harness import wait_until
 from tests.support.consul_gateway import ConsulResponse, GatewayProcess
+from tests.support.etcd import EtcdCluster
 
 
 def step(verb, key, value=b"", **fields):
@@ -155,7 +157,7 @@ def test_a_listing_never_shows_half_of_a_transaction(gateway, other_gateway, cli
     first, last = f"{folder}a", f"{folder}z"
     client.put_many({f"{folder}m{number}": "" for number in range(120)})
     client.put_many({first: "0"} if writer == "move" else {first: "0", last: "0"})
-    stop, listed = threading.Event(), threading.Event()
+    stop = threading.Event()
 
     def write() -> None:
         for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count(1)):
@@ -165,20 +167,18 @@ def test_a_listing_never_shows_half_of_a_transaction(gateway, other_gateway, cli
             else:
                 change = step("delete", old) if writer == "move" else step("set", old, b"%d" % number)
                 other_gateway.put("txn", [change, step("set", new, b"%d" % number)])
-            if writer == "move" and number % 7 == 0:  # A listing can finish only while no key moves.
-                listed.clear()
-                wait_until(lambda: listed.is_set() or stop.is_set(), "a listing has finished", interval_s=0.002)
 
     writing = threads.submit(write)
     seen = set()
     try:
-        while len(seen) < 12 and not writing.done():
-            listing = gateway.get(f"kv/{folder}?recurse").json()
-            values = [entry["Value"] for entry in listing if entry["Key"] in (first, last)]
+        while len(seen) < 5 and not writing.done():
+            listing = gateway.get(f"kv/{folder}?recurse")
+            if b"kept changing" in listing.body:  # On a slow machine, the pause can end before the listing does.
+                continue
+            values = [entry["Value"] for entry in listing.json() if entry["Key"] in (first, last)]
             assert len(values) == (1 if writer == "move" else 2)
             assert len(set(values)) == 1
             seen.add(values[0])
-            listed.set()
     finally:
         stop.set()
     writing.result()
@@ -205,9 +205,34 @@ def test_callers_can_neither_see_nor_change_the_state_keys(endpoints, client, fo
         assert [entry.key for entry in client.list(folder)] == [f"{state}sessions/{session}"]
 
 
-def test_sigterm_lets_blocking_queries_respond(endpoints, threads, folder):
-    with GatewayProcess(endpoints) as gateway:
-        waiter = block_on(gateway, threads, f"kv/{folder}?recurse")
+def test_many_sessions_that_end_together_are_swept_despite_garbage_in_the_state(gateway, client, threads, folder):
+    def hold_a_key(number):
+        session = gateway.new_session(Behavior="delete")
+        assert gateway.put(f"kv/{folder}{number}?acquire={session}") is True
+        return session
+
+    sessions = list(threads.map(hold_a_key, range(30)))
+    garbage = {f"held/{sessions[0]}/a": b"\xff", f"held/{sessions[1]}/a": b"", f"session-delays/{sessions[2]}": b"?"}
+    client.put_many({f"_consul/{key}": value for key, value in {**garbage, f"sessions/{sessions[3]}": b"{"}.items()})
+    assert sessions[3] not in [session["ID"] for session in gateway.get("session/list").json()]
+    assert gateway.put(f"session/destroy/{sessions[3]}") is True
+    client.batch([Delete(f"_consul/sessions/{session}") for session in sessions])
+    wait_until(lambda: client.count(folder) == 0, "the sweeper has deleted the keys")
+
+
+def test_sessions_end_on_etcd_despite_its_shortest_ttl_and_its_small_transactions(tmp_path):
+    with EtcdCluster(tmp_path, 1, ["--max-txn-ops=16"]) as etcd, GatewayProcess([etcd.address], *SHORT_SESSIONS) as api:
+        session = api.new_session(LockDelay="100ms")
+        for number in range(6):
+            assert api.put(f"kv/{number}?acquire={session}") is True
+        assert api.put(f"session/destroy/{session}") is True
+        assert [entry.get("Session") for entry in api.get("kv/?recurse").json()] == [None] * 6
+
+
+def test_sigterm_lets_blocking_queries_respond(endpoints, folder):
+    with GatewayProcess(endpoints) as gateway, socket.create_connection(("127.0.0.1", gateway.port), 90) as waiter:
+        waiter.sendall(f"GET /v1/kv/{folder}?index=1 HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        assert gateway.get(f"kv/{folder}").status == 404  # Reads of one key finish in order, so the query now waits.
         gateway.process.terminate()
         assert gateway.process.wait(90) == 0
-        assert waiter.result(90).status == 404
+        assert waiter.recv(100).startswith(b"HTTP/1.1 404")

@@ -7,8 +7,12 @@ import socket
 import ssl
 
 import pytest
+from aiohttp import ClientError, web
+from aiohttp.test_utils import RawTestServer, TestClient
 
 from kvstore.tls.authority import Authority
+from kvstore.tools.consul.errors import GatewayError
+from kvstore.tools.consul.http import sending
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 from tests.support.consul_gateway import GatewayProcess
@@ -67,6 +71,33 @@ def test_a_rejected_request_names_the_reason_and_changes_nothing(gateway, client
         assert (response.status, reason in response.body.decode()) == (status, True), (path[:80], response.body)
     assert not client.exists("rejected")
     assert gateway.put("kv/largest?dc=dc1", bytes(VALUE_BYTES_MAX)) is True
+
+
+def test_a_malformed_request_is_rejected_and_not_logged(gateway):
+    with socket.create_connection(("127.0.0.1", gateway.port), 90) as caller:
+        caller.sendall(f"GET /v1/kv/a?token={CALLER_TOKEN} x HTTP/1.1\r\n\r\n".encode())
+        assert b" 400 " in caller.recv(100)
+    assert CALLER_TOKEN not in gateway.log()
+
+
+async def test_unread_responses_are_bounded_and_their_callers_are_disconnected(monkeypatch):
+    monkeypatch.setattr(sending, "UNSENT_BYTES_MAX", 1)
+    monkeypatch.setattr(sending, "CHUNK_TIMEOUT_S", 3600)
+    sender = sending.Sender()
+
+    async def handle(request):
+        try:
+            return await sender.send(request, web.Response(body=request.path.encode() * (16 << 20)))
+        except GatewayError as error:
+            return web.Response(status=error.status)
+
+    async with RawTestServer(handle) as server, TestClient(server) as caller:
+        unread = await caller.get("/a")
+        assert (await caller.get("/b")).status == 429
+        assert await (await caller.get("/a")).read() == await unread.read() == b"/a" * (16 << 20)
+        monkeypatch.setattr(sending, "CHUNK_TIMEOUT_S", 0)
+        with pytest.raises(ClientError):
+            await (await caller.get("/b")).read()
 
 
 def test_web_pages_cannot_use_the_gateway(endpoints):

@@ -1,0 +1,51 @@
+"""Sends large responses, and bounds the memory that callers can occupy by not reading them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+from aiohttp import web
+
+from kvstore.tools.consul.errors import GatewayError
+
+CHUNK_BYTES = 256 << 10
+"""A larger body is sent in chunks, so that the requests that share the body do not each get a copy of it."""
+CHUNK_TIMEOUT_S = 30.0
+UNSENT_BYTES_MAX = 256 << 20
+"""While the bodies that are being sent are this large in total, a read with another large result is rejected."""
+LARGE_BODY_BYTES = 1 << 20
+"""The response for one Consul key is smaller than this, so it is never rejected."""
+
+
+class Sender:
+    """Sends the responses of a gateway."""
+
+    def __init__(self) -> None:
+        self._bodies: Counter[bytes] = Counter()
+        """How many callers are receiving each body."""
+
+    async def send(self, request: web.Request, response: web.Response) -> web.StreamResponse:
+        """Send a large response, or return a small one unsent. Disconnect a caller that stops reading."""
+        body = response.body
+        if not isinstance(body, bytes) or len(body) <= CHUNK_BYTES:
+            return response
+        is_new_large_read = request.method == "GET" and len(body) > LARGE_BODY_BYTES and body not in self._bodies
+        if is_new_large_read and sum(map(len, self._bodies)) >= UNSENT_BYTES_MAX:
+            raise GatewayError(429, "Too many large responses: other callers have not read theirs yet. Retry later.")
+        stream = web.StreamResponse(status=response.status, headers=response.headers)
+        stream.content_length = len(body)
+        self._bodies[body] += 1
+        try:
+            await stream.prepare(request)
+            for start in range(0, len(body), CHUNK_BYTES):
+                async with asyncio.timeout(CHUNK_TIMEOUT_S):
+                    await stream.write(body[start : start + CHUNK_BYTES])
+        except (TimeoutError, ConnectionError):
+            if request.transport is not None:
+                request.transport.abort()
+        finally:
+            self._bodies[body] -= 1
+            if not self._bodies[body]:
+                del self._bodies[body]
+        return stream

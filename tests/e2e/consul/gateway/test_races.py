@@ -1,0 +1,200 @@
+"""Tests races that real processes hit only by chance. Each test puts the competing write exactly into the gap."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+
+import pytest
+from aiohttp.test_utils import make_mocked_request
+
+import kvstore
+from kvstore.tools.consul.errors import GatewayError
+from kvstore.tools.consul.http.queries import Queries, Query, Result
+from kvstore.tools.consul.http.watches import Scope, Watches
+from kvstore.tools.consul.store import write_queue
+from kvstore.tools.consul.store.operations import Operation
+from kvstore.tools.consul.store.pauses import Pauses
+from kvstore.tools.consul.store.reader import Reader
+from kvstore.tools.consul.store.sessions import Session, Sessions
+from kvstore.tools.consul.store.state_keys import StateKeys
+from kvstore.tools.consul.store.writer import Writer
+
+KEYS = StateKeys("_consul/")
+SESSION = Session("00000000-0000-0000-0000-000000000001", "", "node", "release", 0, "", 0, 1)
+
+
+class ClientWithGaps:
+    """A real client that lets a test act before a transaction, and between the two halves of a listing of `app/`."""
+
+    def __init__(self, client):
+        self._client = client
+        self.before_txn = self.within_listing = self.after_listing = lambda: asyncio.sleep(0)
+
+    def __getattr__(self, name):
+        return getattr(self._client, name)
+
+    async def txn(self, *arguments):
+        await self.before_txn()
+        return await self._client.txn(*arguments)
+
+    async def list(self, prefix, **options):
+        if prefix != "app/":
+            async for entry in self._client.list(prefix, **options):
+                yield entry
+            return
+        for half, gap in (({"end": "app/m"}, self.within_listing), ({"start": "app/m"}, self.after_listing)):
+            async for entry in self._client.list(prefix, **options | half):
+                yield entry
+            await gap()
+
+
+@pytest.fixture
+async def client(tmp_path):
+    async with kvstore.connect_async(f"file:{tmp_path}/store.db", timeout=60) as opened:
+        yield opened
+
+
+def new_gateway(client):
+    """Return the parts of a gateway that work on the store."""
+    client = ClientWithGaps(client)
+    sessions, pauses = Sessions(client, KEYS, 0), Pauses(client, KEYS)
+    writer = Writer(client, KEYS, sessions, pauses)
+    reader = Reader(client, KEYS, sessions, writer, pauses)
+    return SimpleNamespace(client=client, sessions=sessions, pauses=pauses, writer=writer, reader=reader)
+
+
+@pytest.mark.parametrize("rival", ["end of the session", "lock-delay", "other holder"])
+async def test_an_acquire_fails_if_it_becomes_invalid_just_before_its_commit(client, rival):
+    gateway = new_gateway(client)
+    other = Session("00000000-0000-0000-0000-000000000002", "", "node", "release", 0, "", 0, 1)
+    for session in (SESSION, other):
+        await gateway.sessions.create(session)
+    gateway.client.before_txn = {
+        "end of the session": lambda: client.delete(KEYS.session(SESSION.id)),
+        "lock-delay": lambda: client.put(KEYS.lock_delay("lock"), "lock"),
+        "other holder": lambda: new_gateway(client).writer.run([Operation("lock", "lock", session=other.id)]),
+    }[rival]
+    assert (await gateway.writer.run([Operation("lock", "lock", b"mine", session=SESSION.id)])).failures
+    assert await client.count(f"{KEYS.held}{SESSION.id}/") == 0
+
+
+async def test_a_listing_notices_transactions_that_hide_a_key_from_two_listings_in_a_row(client):
+    gateway, other = new_gateway(client), new_gateway(client)
+    await client.put("app/z", "")
+    moves = iter([("app/z", "app/a"), ("app/a", "app/z")] * 2)
+
+    async def move():
+        for old, new in itertools.islice(moves, 1):
+            await other.writer.run([Operation("delete", old), Operation("set", new)])
+
+    gateway.client.within_listing = gateway.client.after_listing = move
+    assert [entry.key for entry in await gateway.reader.listing("app/", "", True, "strong")] == ["app/z"]
+
+
+async def test_a_listing_succeeds_although_a_client_updates_other_keys_during_every_attempt(client):
+    gateway = new_gateway(client)
+    await client.put_many({f"app/{side}{number}": "0" for side in "az" for number in range(50)})
+    numbers = itertools.count(1)
+
+    async def update_a_pair():
+        number = next(numbers)
+        assert number < 20, "the listing does not finish"
+        await client.txn([kvstore.Put(f"app/{side}{number}", "1") for side in "az"])
+
+    gateway.client.within_listing = update_a_pair
+    values = [entry.value for entry in await gateway.reader.listing("app/", "", True, "strong")]
+    assert (len(values), values[:50]) == (100, values[50:])
+
+
+async def test_a_listing_that_keeps_seeing_new_keys_announces_a_pause_and_ends_it(client):
+    gateway = new_gateway(client)
+    numbers, announced = itertools.count(), []
+
+    async def create_until_paused():
+        announced.extend([entry.text async for entry in client.list(KEYS.pauses, values=True)])
+        if not announced:
+            await client.put(f"app/{next(numbers)}", "")
+
+    gateway.client.put = lambda key, value, ttl: client.put(key, value)  # The pause cannot expire on a slow machine.
+    gateway.client.within_listing = create_until_paused
+    assert len(await gateway.reader.listing("app/", "", False, "strong")) == next(numbers)
+    assert (set(announced), await client.count(KEYS.pauses)) == ({"app/"}, 0)
+
+
+async def test_a_write_waits_for_the_pause_of_another_gateway(client, monkeypatch):
+    monkeypatch.setattr("kvstore.tools.consul.store.pauses.PAUSE_S_MAX", 3600)
+    gateway = new_gateway(client)
+    following = asyncio.ensure_future(gateway.pauses.follow())
+    while True:  # The announcement is repeated, because the gateway's watch may not be open yet.
+        await client.put(f"{KEYS.pauses}id", "app/")
+        waiting = asyncio.ensure_future(gateway.pauses.wait(["app/a"]))
+        await asyncio.sleep(0)
+        if not waiting.done():
+            break
+    writing = asyncio.ensure_future(gateway.writer.run([Operation("set", "app/a")]))
+    for number in range(3):
+        await gateway.writer.run([Operation("set", f"elsewhere/{number}")])
+    assert not writing.done()
+    await client.delete(f"{KEYS.pauses}id")
+    await writing
+    following.cancel()
+
+
+async def test_queued_writes_fail_together_during_an_outage(client, monkeypatch):
+    monkeypatch.setattr(write_queue, "OUTAGE_QUEUE_S", -1)
+    gateway = new_gateway(client)
+
+    async def fail():
+        await asyncio.sleep(0)
+        raise kvstore.QuorumUnavailable("no majority")
+
+    gateway.client.before_txn = fail
+    writes = [gateway.writer.run([Operation("set", "a"), Operation("set", "b")]) for _ in range(3)]
+    errors = await asyncio.gather(*writes, return_exceptions=True)
+    assert [type(error) for error in errors] == [kvstore.QuorumUnavailable, GatewayError, GatewayError]
+
+
+async def test_requests_share_a_read_only_if_it_starts_after_they_arrive(client):
+    queries = Queries(client, Watches(client, KEYS, 1))
+    has_started, may_finish, numbers = asyncio.Event(), asyncio.Event(), itertools.count(1)
+
+    async def read(_):
+        number = next(numbers)
+        has_started.set()
+        await may_finish.wait()
+        return Result(number)
+
+    def send():
+        request = make_mocked_request("GET", "/v1/kv/a")
+        return asyncio.ensure_future(queries.respond(request, Query(Scope("a", False), "json", read)))
+
+    requests = [send()]
+    await has_started.wait()
+    requests += [send(), send()]
+    await asyncio.sleep(0)
+    may_finish.set()
+    assert [response.headers["X-Consul-Index"] for response in await asyncio.gather(*requests)] == ["1", "2", "2"]
+
+
+@pytest.mark.parametrize("changed_read", [1, 2])
+async def test_a_blocking_query_notices_a_write_that_happens_during_one_of_its_reads(client, changed_read):
+    """The first read comes before the watch is open, and the second one after."""
+    watches = Watches(client, KEYS, 1)
+    reads = itertools.count(1)
+
+    async def read(_):
+        result = Result(2 if await client.exists("a") else 1)
+        if next(reads) == changed_read:
+            reported = watches.next_change(Scope("a", False))
+            await client.put("a", "")
+            if reported:
+                await reported.wait()
+        return result
+
+    request = make_mocked_request("GET", "/v1/kv/a?index=1&wait=10m")
+    async with asyncio.timeout(90):
+        response = await Queries(client, watches).respond(request, Query(Scope("a", False), "json", read))
+    watches.stop()
+    assert response.headers["X-Consul-Index"] == "2"
