@@ -16,6 +16,10 @@ postgres_user_can_run() {
   [ "$(id -u)" -ne 0 ] || setpriv --reuid nobody --regid "$(id -g nobody)" --clear-groups test -x "$1"
 }
 
+is_installed_for_postgres_user() {
+  [ -x ".compat/bin/$1" ] || { is_installed "$1" && postgres_user_can_run "$(command -v "$1")"; }
+}
+
 # If the user nobody cannot enter this directory, as under /root, .compat becomes a link to a directory in /var/tmp.
 create_directory() {
   if [ -d .compat ]; then
@@ -85,6 +89,9 @@ install_if_missing consul consul
 install_if_missing opentofu tofu
 install_if_missing traefik traefik
 if [ "$1" = all ]; then
-  install_if_missing postgresql postgres
-  is_installed patroni || install_patroni
+  if ! is_installed_for_postgres_user postgres; then
+    install_package postgresql
+    link_programs postgresql postgres
+  fi
+  is_installed_for_postgres_user patroni || install_patroni
 fi

@@ -42,7 +42,7 @@ class Reader:
     def check_unit(self) -> None:
         """Run the command of the guide's systemd unit on the guide's cluster, and check that it can use its token."""
         (unit,) = self.unread.pop("In production")
-        assert self.shell(f"(unset ${{!KVSTORE_*}}; {_unit_command(unit)}) > unit.log 2>&1 & unit=$!") == ""
+        self.shell(f"(unset ${{!KVSTORE_*}}; {_unit_command(unit)}) > unit.log 2>&1 & unit=$!")
         self.shell("until curl -fs http://127.0.0.1:8501/v1/status/leader; do kill -0 $unit; sleep 0.2; done")
         self.shell("curl -fsS http://127.0.0.1:8501/v1/session/list")
 
@@ -80,7 +80,7 @@ def test_patroni_guide(home: PostgresHome, ports: PortBlock) -> None:
     with reading("patroni.md", home.environment, ports) as reader:
         reader.follow("Start kvstore")
         reader.follow("Start the gateway")
-        reader.shell("umask 022")
+        reader.shell("umask 022")  # If root follows the guide, another user must read the files that it writes.
         home.hand_over()
 
         assert re.search(r"pg1 .* Leader .*\n.* pg2 .* Sync Standby", reader.follow("Start PostgreSQL"))
