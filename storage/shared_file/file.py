@@ -27,7 +27,7 @@ from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 from kvstore.storage.sqlite.errors import MALFORMED_CODES
-from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
+from kvstore.storage.sqlite.pragmas import apply_settings
 from kvstore.storage.sqlite.rows import decode_text
 
 T = TypeVar("T")
@@ -214,8 +214,11 @@ class SharedFile:
 
     def _check_format(self, connection: sqlite3.Connection) -> bool:
         """Return False for an empty database and True for a supported kvstore file. Otherwise raise FileUnusable."""
-        version, application = (read_pragma(connection, name) for name in ("user_version", "application_id"))
-        tables = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
+        # One statement reads all three, because another process may be creating the tables at this moment.
+        version, application, tables = connection.execute(
+            "SELECT user_version, application_id, (SELECT count(*) FROM sqlite_master) "
+            "FROM pragma_user_version, pragma_application_id"
+        ).fetchone()
         if not version and not application and not tables:
             return False
         if application != schema.APPLICATION_ID:

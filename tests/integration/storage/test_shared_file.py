@@ -41,6 +41,27 @@ def file(path: Path) -> Iterator[SharedFile]:
     shared.close()
 
 
+def test_file_that_another_user_creates_during_the_format_check_is_accepted(
+    file: SharedFile, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect = sqlite3.connect
+    creators = [SharedFile(path)]
+
+    def create_before_tables_are_counted(statement: str) -> None:
+        if "sqlite_master" in statement and creators:
+            creator = creators.pop()
+            creator.write(putting(b"k", b"v"))
+            creator.close()
+
+    def connect_with_trace(*arguments, **options):
+        connection = connect(*arguments, **options)
+        connection.set_trace_callback(create_before_tables_are_counted)
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_with_trace)
+    assert value_at(file, b"k") == b"v"
+
+
 # Files that SharedFile rejects.
 
 
