@@ -12,16 +12,17 @@ import os
 import subprocess
 import sys
 import sysconfig
+from statistics import median
 from time import process_time
 
-FASTER_RATIO = 0.87
+FASTER_RATIO = 0.92
 """Another interpreter is chosen only if it needs less than this fraction of the time. A smaller gain may be noise."""
 SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin")
 """The directories that are searched for interpreters in addition to PATH."""
 TIMEOUT_S = 20.0
 SQLITE_MIN = (3, 31)
 """The oldest SQLite version that a node accepts."""
-PASSES = 8
+PASSES = 11
 """The interpreters take turns this often, because the speed of a shared machine changes from moment to moment."""
 ROUNDS = 6
 CALLS = 10_000
@@ -97,25 +98,24 @@ def main() -> None:
         print(benchmark_s(), abi_tag())
         return
     try:
-        own_s = benchmark_s()
         own_abi = abi_tag()
     except ImportError:  # Let a later step report what this interpreter lacks.
         print(sys.executable)
         return
-    times_s = dict.fromkeys(other_interpreters(), float("inf"))
+    # Each time is divided by one that was measured right after it, and the median ignores moments of unusual speed.
+    ratios: dict[str, list[float]] = {path: [] for path in other_interpreters()}
     for _ in range(PASSES):
-        for path in list(times_s):
+        for path in list(ratios):
             found = measure_interpreter(path)
             if found is None or found[1] != own_abi:
-                del times_s[path]
+                del ratios[path]
             else:
-                times_s[path] = min(times_s[path], found[0])
-                own_s = min(own_s, benchmark_s())
-    best_s, fastest = min(((time_s, path) for path, time_s in times_s.items()), default=(own_s, sys.executable))
-    chosen = fastest if best_s < FASTER_RATIO * own_s else sys.executable
+                ratios[path].append(found[0] / benchmark_s())
+    ratio, fastest = min(((median(each), path) for path, each in ratios.items()), default=(1.0, sys.executable))
+    chosen = fastest if ratio < FASTER_RATIO else sys.executable
     if chosen != sys.executable:
         print(
-            f"{chosen} is {own_s / best_s:.1f} times as fast as {sys.executable}, so the environment will use it. "
+            f"{chosen} is {1 / ratio:.1f} times as fast as {sys.executable}, so the environment will use it. "
             "Set PYTHON=... to choose another interpreter.",
             file=sys.stderr,
         )
