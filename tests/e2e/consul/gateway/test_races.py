@@ -23,6 +23,7 @@ from kvstore.tools.consul.store.writer import Writer
 
 KEYS = StateKeys("_consul/")
 SESSION = Session("00000000-0000-0000-0000-000000000001", "", "node", "release", 0, "", 0, 1)
+OTHER_SESSION = Session("00000000-0000-0000-0000-000000000002", "", "node", "release", 0, "", 0, 1)
 
 
 class ClientWithGaps:
@@ -68,16 +69,26 @@ def new_gateway(client):
 @pytest.mark.parametrize("rival", ["end of the session", "lock-delay", "other holder"])
 async def test_an_acquire_fails_if_it_becomes_invalid_just_before_its_commit(client, rival):
     gateway = new_gateway(client)
-    other = Session("00000000-0000-0000-0000-000000000002", "", "node", "release", 0, "", 0, 1)
-    for session in (SESSION, other):
+    for session in (SESSION, OTHER_SESSION):
         await gateway.sessions.create(session)
     gateway.client.before_txn = {
         "end of the session": lambda: client.delete(KEYS.session(SESSION.id)),
         "lock-delay": lambda: client.put(KEYS.lock_delay("lock"), "lock"),
-        "other holder": lambda: new_gateway(client).writer.run([Operation("lock", "lock", session=other.id)]),
+        "other holder": lambda: new_gateway(client).writer.run([Operation("lock", "lock", session=OTHER_SESSION.id)]),
     }[rival]
     assert (await gateway.writer.run([Operation("lock", "lock", b"mine", session=SESSION.id)])).failures
     assert await client.count(f"{KEYS.held}{SESSION.id}/") == 0
+
+
+async def test_a_late_release_of_an_ended_session_does_not_remove_the_next_holder(client):
+    gateway, other = new_gateway(client), new_gateway(client)
+    for session in (SESSION, OTHER_SESSION):
+        await gateway.sessions.create(session)
+    await gateway.writer.run([Operation("lock", "lock", session=SESSION.id)])
+    await gateway.sessions.destroy(SESSION.id)
+    gateway.client.before_txn = lambda: other.writer.run([Operation("lock", "lock", session=OTHER_SESSION.id)])
+    await gateway.writer.release_ended(["lock"])
+    assert (await other.reader.get("lock", "strong")).session == OTHER_SESSION.id
 
 
 async def test_a_listing_notices_transactions_that_hide_a_key_from_two_listings_in_a_row(client):
@@ -128,7 +139,7 @@ async def test_a_write_waits_for_the_pause_of_another_gateway(client, monkeypatc
     gateway = new_gateway(client)
     following = asyncio.ensure_future(gateway.pauses.follow())
     while True:  # The announcement is repeated, because the gateway's watch may not be open yet.
-        await client.put(f"{KEYS.pauses}id", "app/")
+        await client.put("_consul/pauses/id", "app/")
         waiting = asyncio.ensure_future(gateway.pauses.wait(["app/a"]))
         await asyncio.sleep(0)
         if not waiting.done():
@@ -137,7 +148,7 @@ async def test_a_write_waits_for_the_pause_of_another_gateway(client, monkeypatc
     for number in range(3):
         await gateway.writer.run([Operation("set", f"elsewhere/{number}")])
     assert not writing.done()
-    await client.delete(f"{KEYS.pauses}id")
+    await client.delete("_consul/pauses/id")
     await writing
     following.cancel()
 
@@ -178,8 +189,10 @@ async def test_requests_share_a_read_only_if_it_starts_after_they_arrive(client)
     assert [response.headers["X-Consul-Index"] for response in await asyncio.gather(*requests)] == ["1", "2", "2"]
 
 
-@pytest.mark.parametrize("changed_read", [1, 2])
-async def test_a_blocking_query_notices_a_write_that_happens_during_one_of_its_reads(client, changed_read):
+@pytest.mark.parametrize(("changed_read", "has_other_waiter"), [(1, False), (1, True), (2, False)])
+async def test_a_blocking_query_notices_a_write_that_happens_during_one_of_its_reads(
+    client, changed_read, has_other_waiter
+):
     """The first read comes before the watch is open, and the second one after."""
     watches = Watches(client, KEYS, 1)
     reads = itertools.count(1)
@@ -189,6 +202,9 @@ async def test_a_blocking_query_notices_a_write_that_happens_during_one_of_its_r
         if next(reads) == changed_read:
             reported = watches.next_change(Scope("a", False))
             await client.put("a", "")
+            if has_other_waiter:  # Another request opens the watch before this read ends.
+                with watches.subscribe(Scope("a", False)) as watch:
+                    await watch.opened.wait()
             if reported:
                 await reported.wait()
         return result
