@@ -30,6 +30,8 @@ REQUESTS_MAX = 2_048
 """The most requests in progress, not counting blocking queries that wait. This bounds the memory for request bodies."""
 SHUTDOWN_S = 10.0
 """How long the requests in progress may take when the gateway stops."""
+IDLE_S = 120.0
+"""How long a connection may go without a complete request. Go's clients close their idle connections after 90 s."""
 CONSUL_VERSION = "1.7.3"
 """The release of Consul that the gateway is tested against. Some clients choose their requests by this version."""
 
@@ -81,7 +83,12 @@ class Gateway:
         app.router.add_route("*", r"/{path:[\s\S]*}", self._handle)
         # Cancelling a handler when its caller disconnects frees the place of a blocking query.
         runner = web.AppRunner(
-            app, handler_cancellation=True, access_log=None, auto_decompress=False, shutdown_timeout=SHUTDOWN_S
+            app,
+            handler_cancellation=True,
+            access_log=None,
+            auto_decompress=False,
+            keepalive_timeout=IDLE_S,
+            shutdown_timeout=SHUTDOWN_S,
         )
         await runner.setup()
         try:
