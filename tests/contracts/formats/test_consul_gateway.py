@@ -7,14 +7,14 @@ import json
 import kvstore
 from tests.support.consul_gateway import GatewayProcess
 
-SESSION = "0b9c1f0e-5d55-4c1a-8a43-7f2f3a6f1c01"
+SESSION = "0b9c1f0e-5d55-4c1a-8a43-7f2fc1bd9f2c"
 SESSION_JSON = (
-    '{"id":"0b9c1f0e-5d55-4c1a-8a43-7f2f3a6f1c01","name":"web","node":"host-1","behavior":"release",'
+    '{"id":"0b9c1f0e-5d55-4c1a-8a43-7f2fc1bd9f2c","name":"web","node":"host-1","behavior":"release",'
     '"lock_delay_ns":60000000000,"ttl":"1h","ttl_s":3600.0,"create_index":1798309956613627}'
 )
 CONTENT_TYPE = (
     "application/octet-stream; consul-flags=7; consul-lock-index=3; consul-create-index=2626; "
-    "consul-session=0b9c1f0e-5d55-4c1a-8a43-7f2f3a6f1c01; consul-behavior=release"
+    "consul-session=0b9c1f0e-5d55-4c1a-8a43-7f2fc1bd9f2c; consul-behavior=release"
 )
 DIGEST = "ef72323efeccb038636da4e0d07a1f73"
 """The digest of the key app/leader."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-import uuid
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Annotated, Any
 
@@ -131,7 +130,7 @@ class SessionRoutes:
             delay = parsing.duration_ns("LockDelay", delay)
         delay_ns = max(0, int(delay))
         return Session(
-            id=str(uuid.uuid4()),
+            id=self._keys.new_session_id(),
             name=fields.name,
             node=fields.node or self._settings.node_name,
             behavior=fields.behavior or "release",

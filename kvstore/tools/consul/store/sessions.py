@@ -74,8 +74,12 @@ class Sessions:
         return [session async for entry in listing if (session := decode_session(entry))]
 
     async def ended(self, session_ids: Iterable[str]) -> set[str]:
-        """Return those of the given sessions that have ended. A session that has ended never comes back."""
-        ids = {self._keys.session(session_id): session_id for session_id in session_ids if session_id}
+        """Return those of the given sessions that have ended. A session that has ended never comes back.
+
+        A session of another state prefix is missing here too, but may be alive, so it never counts as ended.
+        """
+        own_ids = filter(self._keys.is_own_session, session_ids)
+        ids = {self._keys.session(session_id): session_id for session_id in own_ids}
         live = await self._client.get_many(ids)
         return {session_id for key, session_id in ids.items() if key not in live}
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import uuid
 
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.values import Value
 
+SESSION_SUFFIX_DIGITS = 8
 MARKER_PATH_BYTES_MAX = 700
 """A transaction marker contains only this much of a path, so that the marker's own key stays within the key limit."""
 
@@ -21,6 +23,15 @@ class StateKeys:
         self.sessions = f"{prefix}sessions/"
         self.held = f"{prefix}held/"
         self.pauses = f"{prefix}pauses/"
+        self._session_suffix = _digest(prefix)[:SESSION_SUFFIX_DIGITS]
+
+    def new_session_id(self) -> str:
+        """Return a random UUID whose last digits identify the state prefix."""
+        return str(uuid.uuid4())[:-SESSION_SUFFIX_DIGITS] + self._session_suffix
+
+    def is_own_session(self, session_id: str) -> bool:
+        """Return whether a session was created by a gateway with this state prefix."""
+        return session_id.endswith(self._session_suffix)
 
     def refuse_reserved(self, key: str) -> None:
         """Raise GatewayError if a caller's key or prefix lies within the state prefix."""

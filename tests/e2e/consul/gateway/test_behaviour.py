@@ -137,6 +137,16 @@ def test_a_read_never_shows_an_ended_holder_even_before_a_sweep(gateway, client,
     assert "Session" not in gateway.get(f"kv/{folder}{query}").json()[0]
 
 
+def test_a_gateway_with_another_state_prefix_leaves_a_lock_alone(gateway, endpoints, folder):
+    session = gateway.new_session()
+    assert gateway.put(f"kv/{folder}keys/leader?acquire={session}") is True
+    with GatewayProcess(endpoints, "--state-prefix", f"{folder}state/") as stranger:
+        assert stranger.get(f"kv/{folder}keys/?recurse").json()[0]["Session"] == session
+        assert stranger.put(f"kv/{folder}keys/leader?acquire={stranger.new_session()}") is False
+        assert stranger.put(f"session/destroy/{session}") is True
+    assert gateway.entry(f"{folder}keys/leader")["Session"] == session
+
+
 def test_concurrent_writers_on_two_gateways_lose_no_update(gateway, other_gateway, threads, folder):
     key = f"{folder}counter"
     gateway.put(f"kv/{key}", b"0")

@@ -22,8 +22,8 @@ from kvstore.tools.consul.store.state_keys import StateKeys
 from kvstore.tools.consul.store.writer import Writer
 
 KEYS = StateKeys("_consul/")
-SESSION = Session("00000000-0000-0000-0000-000000000001", "", "node", "release", 0, "", 0, 1)
-OTHER_SESSION = Session("00000000-0000-0000-0000-000000000002", "", "node", "release", 0, "", 0, 1)
+SESSION = Session(KEYS.new_session_id(), "", "node", "release", 0, "", 0, 1)
+OTHER_SESSION = Session(KEYS.new_session_id(), "", "node", "release", 0, "", 0, 1)
 
 
 class ClientWithGaps:
