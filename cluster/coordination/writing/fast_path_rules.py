@@ -8,7 +8,7 @@ from operator import attrgetter
 from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
-from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
+from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts, has_recent_requests
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import READ_BACK, Compute, Merge, ReadBack, is_plain_put, is_unconditional_put
 from kvstore.cluster.protocol import retries
@@ -65,7 +65,7 @@ class FastPathRules:
         if not self._contention.is_uncontended(partition_of(key, topology.partitions), own):
             return False
         if (request := change.request_id) is None:  # type: ignore[attr-defined]
-            return True
+            return not has_recent_requests(own, unix_ms_of(ballot))
         is_owner = self.may_use_ballot(key, NONE + 1, topology, change)
         return is_owner and self.unprepared.may_skip_prepare(request, ballot, own)
 

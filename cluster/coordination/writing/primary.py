@@ -11,6 +11,7 @@ Writes that start in the same event loop iteration share their messages (see rou
     no ballot is prepared, and the change is a plain put:
         no other writer is seen (contention.py) ........ an accept round under a fresh ballot
         other writers may exist ........................ a prepare round, then an accept round
+        the key has recent request ids ................. a prepare round that compares replicas, then an accept round
     no ballot is prepared, and the key is in memory .... a prepare round that compares replicas, then an accept round
     any other change, or a round that failed ........... a full Paxos run for that key (protocol/proposer.py)
 
@@ -270,7 +271,7 @@ class Primary:
         round_class = ComparingPrepareRound if compares else PrepareRound
         for first in range(0, len(prepares), PREPARES_MAX):
             chunk = slice(first, first + PREPARES_MAX)
-            request = PrepareMany(prepares[chunk], wants_summaries=compares)
+            request = PrepareMany(prepares[chunk], wants_summaries=True)
             call_safely(round_class(self, alive, topology, topology.majority, request, writes[chunk]).begin)
 
     def send_accepts(

@@ -15,6 +15,7 @@ from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.rounds import Round
+from kvstore.cluster.coordination.writing.unprepared import may_have_recent_requests
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk
@@ -102,20 +103,65 @@ class AcceptRound(Round[StrongRoundOwner]):
 
 
 class PrepareRound(Round[StrongRoundOwner]):
-    """Sends one Paxos prepare message for unconditional puts whose keys have no promise yet, such as new keys."""
+    """Sends one Paxos prepare message for unconditional puts whose keys have no promise yet, such as new keys.
+
+    Each replica replies with a short summary of its record instead of the value. A put ignores the record, unless the
+    record has recent request ids, whose results the put must carry over for retries. If a write needs the record and a
+    majority holds the one that this node has in memory, the write is applied to that record. Otherwise the write sends
+    a prepare of its own, which fetches the values.
+    """
 
     request: PrepareMany
+    _summaries: dict[int, list[RecordSummary]]
+
+    def begin(self) -> None:
+        """Send the Paxos prepares, and start to collect the replies that say which record each replica holds."""
+        self._summaries = {}
+        super().begin()
+
+    def _on_reply(self, node_id: int, reply: PeerResult) -> None:
+        if self._undecided and type(reply) is PromisedMany:
+            if reply.summaries is not None and len(reply.summaries) == len(self.writes):
+                self._summaries[node_id] = reply.summaries
+            else:
+                reply = self._without_summaries(reply)
+        super()._on_reply(node_id, reply)
+
+    def _without_summaries(self, reply: PromisedMany) -> PromisedMany:
+        """Return what counts of the reply from a peer whose release is too old to send summaries."""
+        return reply
+
+    def _needs_record(self, ballot: int, summaries: list[RecordSummary]) -> bool:
+        return any(may_have_recent_requests(summary, ballot) for summary in summaries)
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
-        """Start the Paxos accept phase for the puts whose prepares a majority of replicas has granted."""
-        next_ballots = self.context.ballots.next_ballots(len(positions))
-        writes = [self.writes[position] for position in positions]
-        prepares = self.request.prepares
-        accepts = [
-            accept_after_promises(write.key, write.change, prepares[position].ballot, next_ballot)  # type: ignore[arg-type]
-            for position, write, next_ballot in zip(positions, writes, next_ballots, strict=True)
-        ]
+        """Start the Paxos accept phase for the writes whose prepares a majority of replicas has granted."""
+        replies = [self._summaries[node_id] for node_id in node_ids if node_id in self._summaries]
+        accepts: list[Accept] = []
+        writes: list[PendingWrite] = []
+        for position, next_ballot in zip(positions, self.context.ballots.next_ballots(len(positions)), strict=True):
+            ballot = self.request.prepares[position].ballot
+            write = self.writes[position]
+            summaries = [reply[position] for reply in replies]
+            if self._needs_record(ballot, summaries):
+                accept = self._accept_on_own_record(position, summaries, node_ids)
+            else:
+                accept = accept_after_promises(write.key, write.change, ballot, next_ballot)  # type: ignore[arg-type]
+            if accept is not None:
+                accepts.append(accept)
+                writes.append(write)
         self.owner.send_accepts(accepts, writes, self.targets, self.topology)
+
+    def _accept_on_own_record(
+        self, position: int, summaries: list[RecordSummary], node_ids: tuple[int, ...]
+    ) -> Accept | None:
+        """Return a write's accept if the replicas `node_ids` hold this node's record, or else continue it alone."""
+        prepare = self.request.prepares[position]
+        prepared = prepared_from(prepare.ballot, self.owner.prepared.own_state(prepare.key), summaries)
+        if prepared is None or len(summaries) < len(node_ids):
+            call_safely(self.fall_back, position)
+            return None
+        return self.owner.continue_prepared(self.writes[position], prepared, node_ids, self.topology)
 
     def fall_back(self, position: int) -> None:
         """Retry a write in a Paxos run of its own, because a majority did not grant its prepare in the batch."""
@@ -128,42 +174,10 @@ class PrepareRound(Round[StrongRoundOwner]):
 
 
 class ComparingPrepareRound(PrepareRound):
-    """Sends one Paxos prepare message for several writes that depend on the stored value.
+    """Sends one Paxos prepare message for several writes that depend on the stored value, so each needs its record."""
 
-    Each replica replies with a short summary of its record instead of the value. If a majority holds the record that
-    this node has in memory, the write is applied to that record. Otherwise the write sends a prepare of its own, which
-    fetches the values.
-    """
+    def _without_summaries(self, reply: PromisedMany) -> PromisedMany:
+        return PromisedMany(list(range(len(self.writes))))
 
-    _summaries: dict[int, list[RecordSummary]]
-
-    def begin(self) -> None:
-        """Send the Paxos prepares, and start to collect the replies that say which record each replica holds."""
-        self._summaries = {}
-        super().begin()
-
-    def _on_reply(self, node_id: int, reply: PeerResult) -> None:
-        if self._undecided and type(reply) is PromisedMany:
-            if reply.summaries is None or len(reply.summaries) != len(self.writes):  # The peer runs an older release.
-                reply = PromisedMany(list(range(len(self.writes))))
-            else:
-                self._summaries[node_id] = reply.summaries
-        super()._on_reply(node_id, reply)
-
-    def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
-        """Start the Paxos accept phase for each key whose replicas `node_ids` hold the same record as this node."""
-        primary = self.owner
-        replies = [self._summaries[node_id] for node_id in node_ids]
-        accepts: list[Accept] = []
-        writes: list[PendingWrite] = []
-        for position in positions:
-            prepare = self.request.prepares[position]
-            write = self.writes[position]
-            own = primary.prepared.own_state(prepare.key)
-            prepared = prepared_from(prepare.ballot, own, [summaries[position] for summaries in replies])
-            if prepared is None:
-                call_safely(self.fall_back, position)
-            elif (accept := primary.continue_prepared(write, prepared, node_ids, self.topology)) is not None:
-                accepts.append(accept)
-                writes.append(write)
-        primary.send_accepts(accepts, writes, self.targets, self.topology)
+    def _needs_record(self, ballot: int, summaries: list[RecordSummary]) -> bool:
+        return True

@@ -11,6 +11,9 @@ timestamp, and three rules use these timestamps:
 3. Every other node proposes the put under a ballot above that bound, so replicas prefer its record to the owner's.
 
 A node that has just started, or has just become the owner, follows rule 3 for the ids that were made before then.
+
+Any put that does not read the log also erases the results in it, so a retry of an earlier write would never learn its
+outcome. A put therefore reads the record of a key that has recent request ids, even if the put has no id itself.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from collections import deque
 
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange, is_unconditional_put
+from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, RecordSummary
 from kvstore.cluster.protocol.retries import UNPREPARED_RETENTION_MS
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
@@ -31,6 +35,22 @@ FRESH_MS = 250
 Only a key's first replica skips the prepare. Other nodes move their ballots ahead by twice this time, so that a ballot
 which was promised during one write is still high enough for the next.
 """
+RECENT_RECORD_MS = UNPREPARED_RETENTION_MS + PREPARED_MS_MAX
+"""A record whose ballot is younger than this may hold recent request ids. A ballot that was promised in advance can be
+PREPARED_MS_MAX older than the write that uses it.
+"""
+
+
+def has_recent_requests(own: ReplicaState | None, now_ms: int) -> bool:
+    """Return True if a key's cached state lists a write that its client may still retry."""
+    log = own.record.requests if own is not None and own.record is not None else None
+    return log is not None and bool(log.entries) and log.entries[-1].id.created_ms > now_ms - UNPREPARED_RETENTION_MS
+
+
+def may_have_recent_requests(summary: RecordSummary, ballot: int) -> bool:
+    """Return True if the record that a replica reported with its promise of `ballot` may have recent request ids."""
+    record_ballot, log_digest, _ = summary
+    return log_digest != 0 and unix_ms_of(record_ballot) > unix_ms_of(ballot) - RECENT_RECORD_MS
 
 
 class UnpreparedPuts:
@@ -97,12 +117,7 @@ class UnpreparedPuts:
 
         Call this method only on the key's first replica. `own` is the key's cached state in that replica.
         """
-        log = own.record.requests if own is not None and own.record is not None else None
-        if (
-            log is not None
-            and log.entries
-            and log.entries[-1].id.created_ms > request.created_ms - UNPREPARED_RETENTION_MS
-        ):
+        if has_recent_requests(own, request.created_ms):
             return False  # It would be safe, but the recent requests would lose their results.
         return self.is_first_attempt(request) and unix_ms_of(ballot) <= request.created_ms + FRESH_MS
 
