@@ -78,6 +78,8 @@ class RetryPolicy:
         self.connection_errors: dict[str, KvstoreError] = {}
         """The last error of each endpoint that gave no response."""
         self.error: KvstoreError | None = None
+        self._last_response: KvstoreError | None = None
+        """The last error response of a node. It explains more than a later attempt that the deadline cut off."""
         key = request.idempotency_key
         self.key = key
         """The idempotency key of the current attempt. After a lost response, the key no longer changes."""
@@ -126,6 +128,8 @@ class RetryPolicy:
         `is_replay` means that the error is the stored response to an earlier attempt, which every node would repeat.
         """
         request = self._request
+        if error.status is not None:
+            self._last_response = error
         may_retry = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
         if isinstance(error, OutcomeUnknown):
             self.may_be_applied = True
@@ -190,7 +194,10 @@ class RetryPolicy:
         return self.may_be_applied and self.key is not None
 
     def _unknown_outcome_error(self, last: KvstoreError) -> OutcomeUnknown:
-        reason = self._describe_endpoints() if last.status is None else f"last response: {last.status} {last.code}"
+        reasons = [self._describe_endpoints()] if last.status is None else []
+        if (response := self._last_response) is not None:
+            reasons.append(f"last response: {response.status} {response.code}")
+        reason = "; ".join(reasons)
         is_request_id = (self.key or "").startswith(request_ids.PREFIX)
         when = "immediately (later writes to the key can erase its result)" if is_request_id else "within ten minutes"
         detail = (
