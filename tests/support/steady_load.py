@@ -14,8 +14,9 @@ from itertools import count
 import kvstore
 from kvstore.server.http.server import NOTICE_S
 from kvstore.values import Consistency
-from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, NoResponse
+from tests.support.cluster_harness import ClusterHarness, WaitTimeout, wait_until
+from tests.support.http_client import Client, HttpResponse, NoResponse
+from tests.support.stalls import StallMonitor
 
 LEVELS: tuple[Consistency, ...] = ("strong", "weak", "eventual")
 HOT_KEYS = 6
@@ -23,12 +24,20 @@ HOT_KEYS = 6
 PAUSE_S = 0.01
 """The pause between two steps of a worker, which leaves processor time for other tests."""
 TIMEOUT_S = 30.0
+STALL_CODES = frozenset({"outcome-unknown", "quorum-unavailable", "overloaded"})
+"""The errors of a node that has given up on a stalled peer, competed with it as primary, or built up a backlog."""
 
 Step = Callable[[int], object]
 
 
 class RequestFailed(Exception):
     """A plain HTTP request got an error response."""
+
+    def __init__(self, key: str, response: HttpResponse, sent_s: float) -> None:
+        super().__init__(f"{key}: {response}")
+        self.code = response.code
+        self.sent_s = sent_s
+        self.received_s = time.monotonic()
 
 
 class SteadyLoad:
@@ -42,6 +51,7 @@ class SteadyLoad:
         self._stopped = threading.Event()
         self._written: dict[str, bytes] = {}
         self._counted: list[int] = []
+        self._stalls = StallMonitor(lambda: map(cluster.pid, cluster.names))
         self.errors: list[tuple[str, Exception]] = []
         """The errors so far, each with the name of the worker that got it."""
 
@@ -58,7 +68,7 @@ class SteadyLoad:
                 plain = opened.enter_context(contextlib.closing(Client(self._cluster.http_address(name))))
                 workers[f"plain {name}"] = partial(self._send_plain_http, plain)
             self._steps = Counter(dict.fromkeys(workers, 0))
-            with ThreadPoolExecutor(len(workers)) as pool:
+            with self._stalls.running(), ThreadPoolExecutor(len(workers)) as pool:
                 running = [pool.submit(self._run, *worker) for worker in workers.items()]
                 try:
                     self.wait_for_steps()
@@ -72,7 +82,29 @@ class SteadyLoad:
     def wait_for_steps(self, steps: int = 5) -> None:
         """Wait until every worker has completed this many more steps."""
         goal = {worker: completed + steps for worker, completed in self._steps.items()}
-        wait_until(lambda: all(self._steps[worker] >= goal[worker] for worker in goal), "all workers to make progress")
+
+        def lagging() -> list[str]:
+            return [worker for worker in goal if self._steps[worker] < goal[worker]]
+
+        try:
+            wait_until(lambda: not lagging(), "all workers to make progress")
+        except WaitTimeout as error:
+            raise WaitTimeout(f"{error}. Lagging: {lagging()}. Errors: {self.errors}") from None
+
+    def assert_no_errors(self) -> None:
+        """Assert that no request failed, except plain HTTP requests that needed a node which the machine had stalled.
+
+        The Python client retries such requests, so none of its errors is excused.
+        """
+        errors = [f"{worker}: {error!r}" for worker, error in self.errors if not self._is_due_to_stall(error)]
+        assert not errors, "\n".join(errors)
+
+    def _is_due_to_stall(self, error: Exception) -> bool:
+        return (
+            isinstance(error, RequestFailed)
+            and error.code in STALL_CODES
+            and self._stalls.affected(error.sent_s, error.received_s)
+        )
 
     def assert_nothing_is_lost(self) -> None:
         """Assert that every acknowledged write is readable, and that no increment was applied twice."""
@@ -82,10 +114,7 @@ class SteadyLoad:
                 assert keys
                 for start in range(0, len(keys), 1_000):
                     some = keys[start : start + 1_000]
-                    found = client.batch([kvstore.Get(key) for key in some], consistency="weak", r="all")
-                    assert [getattr(result, "value", result) for result in found] == [
-                        self._written[key] for key in some
-                    ]
+                    assert _read_all_replicas(client, some) == [self._written[key] for key in some]
             total = sum(_number(client.get(f"count/{index}")) for index in range(HOT_KEYS))
         unknown = sum(worker.startswith("count") for worker, _ in self.errors)
         assert len(self._counted) <= total <= len(self._counted) + unknown
@@ -133,7 +162,19 @@ class SteadyLoad:
                 if response.status == 503 and "kv-stopping" in response.headers and _is_outdated(checked_s):
                     return
                 if response.status not in {200, 404}:
-                    raise RequestFailed(f"{key}: {response}")
+                    raise RequestFailed(key, response, checked_s)
+
+
+def _read_all_replicas(client: kvstore.Client, keys: list[str]) -> list[object]:
+    """Return the values of the keys. Repeat the read while a node suspects that one of its peers is down."""
+    found: list[object] = []
+
+    def is_complete() -> bool:
+        found[:] = client.batch([kvstore.Get(key) for key in keys], consistency="weak", r="all")
+        return not any(isinstance(result, kvstore.Unavailable) for result in found)
+
+    wait_until(is_complete, "all replicas to respond")
+    return [getattr(result, "value", result) for result in found]
 
 
 def _is_outdated(checked_s: float) -> bool:

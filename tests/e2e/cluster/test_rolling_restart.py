@@ -17,5 +17,5 @@ def test_rolling_restart_causes_no_client_errors(cluster3: ClusterHarness, monke
             assert cluster3.terminate(name) == 0
             load.wait_for_steps()
             cluster3.restart(name)
-    assert load.errors == []
+    load.assert_no_errors()
     load.assert_nothing_is_lost()
