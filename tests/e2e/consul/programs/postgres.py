@@ -28,8 +28,9 @@ class PostgresHome:
         commands = directory / "bin"
         commands.mkdir()
         as_user = ["setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups"] if USER else []
+        program = os.path.realpath(find_program("patroni"))  # The link may be in a directory that only root can enter.
         self.patroni = commands / "patroni"
-        self.patroni.write_text(f'#!/bin/sh\nexec {shlex.join([*as_user, find_program("patroni")])} "$@"\n')
+        self.patroni.write_text(f'#!/bin/sh\nexec {shlex.join([*as_user, program])} "$@"\n')
         self.patroni.chmod(0o755)
         (commands / "patronictl").symlink_to(find_program("patronictl"))
         path = [commands, Path(find_program("postgres")).resolve().parent, Path(sys.executable).parent]
