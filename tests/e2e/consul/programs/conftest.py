@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.consul.programs.deployment import Deployment, running_deployment
+from tests.e2e.consul.programs.deployment import Deployment, running_deployment, secured_cluster
 from tests.e2e.consul.programs.postgres import PostgresHome, postgres_home
+from tests.support.cluster_harness import ClusterHarness
 from tests.support.consul_agent import find_program
 
 # The programs are session fixtures, so that a test is skipped before its cluster starts.
@@ -29,9 +30,16 @@ def traefik_program() -> str:
 
 
 @pytest.fixture(scope="module")
-def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    """Start a cluster and two gateways that the tests of one module share."""
-    with running_deployment(tmp_path_factory.mktemp("deployment")) as started:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
+    """Start the cluster that the tests of one module share. The report of a failed test includes its logs."""
+    with secured_cluster(tmp_path_factory.mktemp("cluster")) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def deployment(cluster: ClusterHarness) -> Iterator[Deployment]:
+    """Start the two gateways that the tests of one module share."""
+    with running_deployment(cluster) as started:
         yield started
 
 

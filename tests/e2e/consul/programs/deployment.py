@@ -95,18 +95,22 @@ class Deployment:
         self.cluster.kill(self._killed)
 
 
-@contextmanager
-def running_deployment(directory: Path) -> Iterator[Deployment]:
-    """Start the cluster and the gateways, and kill them at the end."""
+def secured_cluster(directory: Path) -> ClusterHarness:
+    """Return a cluster with TLS and tokens, which has not been started yet."""
     (directory / "root.token").write_text(ROOT_TOKEN)
-    authority = Authority(directory / "certs")
     cluster = ClusterHarness(directory, flags=["--root-token-file", str(directory / "root.token")])
+    return enable_tls(cluster, Authority(directory / "certs"))
+
+
+@contextmanager
+def running_deployment(cluster: ClusterHarness) -> Iterator[Deployment]:
+    """Start two gateways on a running cluster from secured_cluster(), and kill them at the end."""
+    authority = Authority(cluster.directory / "certs")
     with ExitStack() as stack:
-        stack.enter_context(enable_tls(cluster, authority))
         client = stack.enter_context(
             kvstore.connect(cluster.endpoints, token=ROOT_TOKEN, ca=authority.cert, timeout=TIMEOUT_S)
         )
-        token_file = str(directory / "gateway.token")
+        token_file = str(cluster.directory / "gateway.token")
         permissions = [f"--allow={right}:{prefix}" for prefix in PREFIXES for right in ("read", "write")]
         cli = Cli(cluster.endpoints, {"KVSTORE_TOKEN": ROOT_TOKEN, "KVSTORE_CA": str(authority.cert)})
         created = cli("token", "create", "gateway", "--out", token_file, *permissions)
