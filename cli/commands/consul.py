@@ -88,6 +88,9 @@ def _gateway_option(flag: str, *names: str, **settings: Any) -> Callable[[Decora
     "[default: 5s, and 0 on a local file]",
 )
 @_gateway_option("--waiters-max", type=click.IntRange(min=1), default=5_000, help="Most open blocking queries.")
+@_gateway_option(
+    "--timeout", type=DURATION, default="5s", help="Time limit of each request to kvstore, including failover."
+)
 @file_option
 @connection_options
 @click.pass_obj
@@ -106,6 +109,7 @@ def consul_command(
     session_ttl_min: float,
     clock_allowance: float | None,
     waiters_max: int,
+    timeout: float,
 ) -> None:
     """Serve Consul's key-value, session and transaction API.
 
@@ -126,6 +130,8 @@ def consul_command(
         )
     if session_ttl_min < 0.1:
         raise click.UsageError("--session-ttl-min must be at least 100ms")
+    if not 0.1 <= timeout <= 60:
+        raise click.UsageError("--timeout must be from 100ms to 60s")
     if clock_allowance is None:
         clock_allowance = CLOCK_ALLOWANCE_S if options.chosen_file() is None else 0
     settings = Settings(
@@ -142,10 +148,10 @@ def consul_command(
         waiters_max=_waiters_within_file_limit(waiters_max),
     )
     logging.basicConfig(format="%(asctime)s kvstore: %(message)s")
-    run(_serve(options, settings))
+    run(_serve(options, settings, timeout))
 
 
-async def _serve(options: CliOptions, settings: Settings) -> None:
+async def _serve(options: CliOptions, settings: Settings, timeout_s: float) -> None:
     from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - `--help` does not need these slow imports
     from kvstore.tools.consul.http.server import Gateway  # noqa: PLC0415
 
@@ -153,7 +159,7 @@ async def _serve(options: CliOptions, settings: Settings) -> None:
         url = f"{'https' if settings.tls else 'http'}://{HostPort(settings.host, port)}"
         note(f"kvstore: serving Consul's key-value API on {url}")
 
-    async with AsyncClient(create_store(options, routing=True), consistency="strong") as client:
+    async with AsyncClient(create_store(options, routing=True, timeout_s=timeout_s), consistency="strong") as client:
         try:
             with suppress(asyncio.CancelledError):  # A signal is the normal way to stop a server.
                 await Gateway(client, settings).serve(announce)

@@ -76,9 +76,21 @@ class GatewayProcess(ConsulApi):
     """A gateway process, which listens on a free loopback port unless the flags have `--listen`."""
 
     def __init__(self, endpoints: Sequence[str], *flags: str, **variables: str) -> None:
-        """Start the gateway, and wait until it listens. `variables` are added to its environment."""
+        """Start the gateway, and wait until it listens. `variables` are added to its environment.
+
+        The gateway's timeout is long, so that a stall of the machine fails no test. A flag can shorten it.
+        """
         self._log = TemporaryFile()  # noqa: SIM115 - closed in close()
-        arguments = ["consul", "--endpoints", ",".join(endpoints), "--listen", "127.0.0.1:0", *flags]
+        arguments = [
+            "consul",
+            "--endpoints",
+            ",".join(endpoints),
+            "--listen",
+            "127.0.0.1:0",
+            "--timeout",
+            "60s",
+            *flags,
+        ]
         with open(os.devnull, "rb") as stdin:
             self.process = ForkedProcess(arguments, clean_environment(**variables), stdin, self._log, self._log)
         wait_until(lambda: self._announced_port() or self.process.poll() is not None, "the gateway listens")

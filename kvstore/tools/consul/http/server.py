@@ -73,6 +73,7 @@ class Gateway:
             "/v1/session/list": {"GET": session.all},
             "/v1/agent/self": {"GET": self._agent_self},
             "/v1/status/leader": {"GET": self._leader},
+            "/v1/status/peers": {"GET": self._peers},
         }
         """The handlers by path and method. A path that ends with a slash matches every path that starts with it."""
 
@@ -138,3 +139,7 @@ class Gateway:
         except KvstoreError:
             return responses.json_response(request, "")
         return responses.json_response(request, request.host)
+
+    async def _peers(self, request: web.Request, _: str) -> web.Response:
+        """Return the gateway's address, because the gateway is the only server that its callers can use."""
+        return responses.json_response(request, [request.host])

@@ -14,6 +14,9 @@ from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.consul_gateway import GatewayProcess
 from tests.support.tokens import ROOT_TOKEN
 
+DEFAULT_TIMEOUT = ("--timeout", "5s")
+"""For the tests that wait until the gateway gives up."""
+
 
 def test_a_lock_never_has_two_holders_while_a_node_and_gateways_are_killed(tmp_path, threads):
     with ClusterHarness(tmp_path) as cluster:
@@ -63,7 +66,10 @@ def test_a_lock_never_has_two_holders_while_a_node_and_gateways_are_killed(tmp_p
 
 
 def test_without_a_majority_only_stale_reads_succeed_and_say_so(tmp_path, threads):
-    with ClusterHarness(tmp_path, 2, replicas=2) as cluster, GatewayProcess(cluster.endpoints) as gateway:
+    with (
+        ClusterHarness(tmp_path, 2, replicas=2) as cluster,
+        GatewayProcess(cluster.endpoints, *DEFAULT_TIMEOUT) as gateway,
+    ):
         session = gateway.new_session()
         assert gateway.put(f"kv/app/leader?acquire={session}", b"me") is True
         healthy = gateway.get("kv/app/leader?stale")
@@ -136,7 +142,7 @@ def test_a_write_whose_response_is_lost_is_never_reported_as_false(tmp_path):
     with (
         ClusterHarness(tmp_path, 1, replicas=1) as cluster,
         relay_that_loses_responses(cluster.http_address("n1"), should_lose) as relay,
-        GatewayProcess([relay]) as gateway,
+        GatewayProcess([relay], *DEFAULT_TIMEOUT) as gateway,
         kvstore.connect(cluster.endpoints, timeout=60) as client,
     ):
         assert gateway.put("kv/a?cas=0", b"lose-once") is True
@@ -155,7 +161,8 @@ def test_callers_get_only_the_permissions_of_the_gateways_token(tmp_path):
             assert cli("put", key, "1").code == 0
         with GatewayProcess(cluster.endpoints, KVSTORE_TOKEN=token) as gateway:
             assert gateway.get("kv/?keys").json() == ["app/a"]
-            assert gateway.get("status/leader").json() != ""
+            assert gateway.get("status/leader").json() == f"127.0.0.1:{gateway.port}"
+            assert gateway.get("status/peers").json() == [f"127.0.0.1:{gateway.port}"]
             for request in (("GET", "kv/secret"), ("PUT", "kv/app/a"), ("PUT", "session/create")):
                 response = gateway.send(*request, headers={"X-Consul-Token": ROOT_TOKEN})
                 assert (response.status, response.body.startswith(b"Permission denied")) == (403, True)
