@@ -213,6 +213,7 @@ def run() -> int:
         # On Windows, click would otherwise expand *, ~ and %NAME% in keys and values.
         result = kvstore.main(prog_name="kvstore", standalone_mode=False, windows_expand_args=False)
         sys.stdout.flush()
+        signals.require_complete_output()
     except (KeyboardInterrupt, click.Abort):
         return signals.report_interruption()
     except click.ClickException as error:

@@ -15,6 +15,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TextIO
 
+from kvstore.cli.common.interruptible_output import InterruptibleOutput
+
 _BOLD = "\x1b[1m"
 _PLAIN = "\x1b[0m"
 
@@ -150,7 +152,7 @@ class OutputFailed(Exception):
         self.reader_is_gone = isinstance(reason, BrokenPipeError) or is_closed_windows_pipe
 
 
-class _Stdout(io.FileIO):
+class _Stdout(InterruptibleOutput):
     """The raw stdout stream, which raises OutputFailed on the first write error and then discards all output.
 
     Without the discarding, Python would fail again when it flushes stdout at exit.
@@ -161,11 +163,11 @@ class _Stdout(io.FileIO):
         try:
             return super().write(data)
         except OSError as error:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), self.fileno())
+            self.discard_output()
             raise OutputFailed(error) from error
 
 
-class _Stderr(io.FileIO):
+class _Stderr(InterruptibleOutput):
     """The raw stderr stream, which ignores write errors so that a command continues even if nobody can see its
     messages.
     """
@@ -176,6 +178,10 @@ class _Stderr(io.FileIO):
             return super().write(data)
         except OSError:
             return len(data)
+
+    def abandon(self) -> None:
+        """Give up on the reader. Lost messages do not change the command's exit code."""
+        self.discard_output()
 
 
 def prepare_streams() -> None:
@@ -189,8 +195,8 @@ def prepare_streams() -> None:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
     sys.stdin = sys.stdin or os.fdopen(0)
-    sys.stdout = _wrap_as_text(_Stdout(1, "w", closefd=False), sys.stdout)
-    sys.stderr = _wrap_as_text(_Stderr(2, "w", closefd=False), sys.stderr)
+    sys.stdout = _wrap_as_text(_Stdout(1), sys.stdout)
+    sys.stderr = _wrap_as_text(_Stderr(2), sys.stderr)
 
 
 def _wrap_as_text(raw: io.FileIO, original: TextIO | None) -> TextIO:

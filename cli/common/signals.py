@@ -39,6 +39,10 @@ class _SignalState:
         """The task that `run()` is running, or None outside `run()`."""
         self.signal_count = 0
         """The number of signals received so far."""
+        self.is_stopping = False
+        """True once a signal has asked the command to stop."""
+        self.is_output_incomplete = False
+        """True if output was discarded after a signal, because its reader had stalled."""
         self.exit_code = 128 + signal.SIGINT
         """The exit code to use after a signal, which is 128 plus the number of the first signal.
 
@@ -90,12 +94,31 @@ def run(work: Coroutine[Any, Any, Result]) -> Result:
             _state.task = None
 
     try:
-        return asyncio.run(cancellable())
+        result = asyncio.run(cancellable())
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
+    require_complete_output()
+    return result
+
+
+def is_stopping() -> bool:
+    """Return whether a signal has asked the command to stop."""
+    return _state.is_stopping
+
+
+def mark_output_incomplete() -> None:
+    """Record that output was discarded after a signal, because its reader had stalled."""
+    _state.is_output_incomplete = True
+
+
+def require_complete_output() -> None:
+    """Raise KeyboardInterrupt if output was discarded, because the work may finish before a signal cancels it."""
+    if _state.is_output_incomplete:
+        raise KeyboardInterrupt
 
 
 def _on_signal(number: int, _: FrameType | None) -> None:
+    _state.is_stopping = True
     _state.signal_count += 1
     if _state.signal_count == 1:
         _state.exit_code = 128 + number

@@ -14,6 +14,7 @@ must be able to import it.
 from __future__ import annotations
 
 import gzip
+import io
 import json
 import os
 import secrets
@@ -30,6 +31,7 @@ from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.interruptible_output import InterruptibleOutput
 from kvstore.cli.common.output import show_fields
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.transfer import run_transfer, stored_value
@@ -52,13 +54,21 @@ def export_json_lines(target: str, options: CliOptions, settings: dict[str, Any]
     if not is_stream:
         refuse_to_overwrite_store(Path(target))
 
+    def cannot_write(error: OSError) -> CommandFailed:
+        return CommandFailed(f"Cannot write to {target}: {error.strerror}. {state}")
+
+    try:  # Opening a named pipe blocks until it has a reader, and in the coroutine Ctrl-C could not interrupt that.
+        destination = _open_stream(target) if is_stream else _replacing(Path(target))
+    except OSError as error:
+        raise cannot_write(error) from error
+
     async def export(client: AsyncClient, prefix: str, _: int, progress: ProgressDisplay) -> int:
-        # The file is opened in the coroutine, so that Ctrl-C removes the temporary file.
+        # The temporary file is created in the coroutine, so that Ctrl-C removes it.
         try:
-            with _open_stream(target) if is_stream else _replacing(Path(target)) as file, _encoder(target, file) as out:
+            with destination as file, _encoder(target, file) as out:
                 return await _write_keys(out, client, prefix, progress)
         except OSError as error:
-            raise CommandFailed(f"Cannot write to {target}: {error.strerror}. {state}") from error
+            raise cannot_write(error) from error
 
     with without_creating_file(options) as source_options:
         count = run_transfer("export", source_options, export, describe_state=lambda: state, **settings)
@@ -93,7 +103,7 @@ def _line_for(entry: Entry, prefix: str) -> bytes:
 
 
 def _open_stream(target: str) -> AbstractContextManager[IO[bytes]]:
-    return nullcontext(sys.stdout.buffer) if target == "-" else open(target, "wb")
+    return nullcontext(sys.stdout.buffer) if target == "-" else io.BufferedWriter(InterruptibleOutput(target))
 
 
 def _encoder(target: str, file: IO[bytes]) -> AbstractContextManager[IO[bytes] | gzip.GzipFile]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import signal
 import socket
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import kvstore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import kvstore_command
 
@@ -36,6 +38,29 @@ def test_interrupted_command_reports_an_unknown_outcome_only_for_writes(
     assert message in err.decode()
     assert len(err.decode().split("\n")) <= 3, "stderr must not contain a traceback"
     assert message or not err.strip()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (("export", "-"), b"The output is incomplete."),
+        (("list", "--values"), b""),
+        (("watch", "--initial", "--values"), b""),
+    ],
+)
+def test_first_signal_stops_a_command_whose_reader_has_stalled(
+    arguments: tuple[str, ...], message: bytes, tmp_path: Path
+) -> None:
+    with kvstore.open(tmp_path / "store.db") as db:
+        db.put("larger-than-a-pipe", b"x" * 1_000_000)
+    with Cli([f"file:{tmp_path / 'store.db'}"]).started(*arguments) as process:
+        assert process.stderr is not None
+        assert select.select([process.stdout], [], [], 60)[0], "the command must start to write"
+        process.send_signal(signal.SIGINT)
+        assert process.wait(timeout=60) == 128 + signal.SIGINT
+        err = process.stderr.read()
+    assert message in err
+    assert b"Traceback" not in err
 
 
 def shell(cli: Cli, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
