@@ -11,7 +11,6 @@ from msgspec import Meta, Struct
 
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.ballot import NONE, Ballot
-from kvstore.storage.record import NonNegativeInt64
 
 ENTRIES_MAX = 1_000
 """The maximum number of backup entries in one request of a restore."""
@@ -34,7 +33,14 @@ class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
     backup: Annotated[str, Meta(min_length=1, max_length=64, description="The name of the backup.")]
     version: Annotated[Ballot, Meta(description="The highest version in the whole backup.")] = NONE
     fence: Annotated[int, Meta(ge=0, le=1 << 62, description="The highest fencing token in the whole backup.")] = 0
-    value_bytes: Annotated[NonNegativeInt64, Meta(description="The size of the largest value in the whole backup.")] = 0
+    value_bytes: Annotated[
+        int,
+        Meta(
+            ge=0,
+            description="The size of the largest value in the whole backup.",
+            extra_json_schema={"use": "value size"},
+        ),
+    ] = 0
     entries: Annotated[
         tuple[SnapshotEntry, ...],
         Meta(max_length=ENTRIES_MAX, description="The entries to write, in the format of a snapshot page."),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from kvstore.api.paths import APPEND, GETSET, INCR, KEYS, LOCKS, TOUCH, TXN
 
@@ -35,15 +37,23 @@ PATHS = {
     "POST": (INCR, APPEND, TOUCH, GETSET, TXN, LOCKS),
 }
 """The path prefixes of the API calls that may be bundled into POST /v1/calls, by HTTP method."""
+TARGET_PATTERN = r"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{1,4000}"
+"""Matches the percent-encoded path and query of an API call inside POST /v1/calls."""
+HEADER_VALUE_PATTERN = r"[ -~]{0,1024}"
+"""Matches the value of a header of an API call inside POST /v1/calls."""
+_HEADERS_SCHEMA = {
+    "propertyNames": {"enum": sorted(HEADERS)},
+    "additionalProperties": {"type": "string", "pattern": f"^{HEADER_VALUE_PATTERN}$"},
+}
 
 
 class Call(Struct, array_like=True, gc=False):
     """One API call inside a POST /v1/calls request, which bundles several calls."""
 
-    method: str
-    target: str
+    method: Annotated[str, Meta(extra_json_schema={"enum": list(PATHS)})]
+    target: Annotated[str, Meta(extra_json_schema={"pattern": f"^{TARGET_PATTERN}$"})]
     """The path and the query, percent-encoded."""
-    headers: dict[str, str] = {}
+    headers: Annotated[dict[str, str], Meta(extra_json_schema={"override": _HEADERS_SCHEMA})] = {}
     body: bytes = b""
 
 

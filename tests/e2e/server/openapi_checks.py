@@ -1,7 +1,7 @@
 """Schemathesis hooks for rules that OpenAPI cannot express. Schemathesis loads them through SCHEMATHESIS_HOOKS.
 
 A node may reject a request that matches the schema, because of the stored data or because two parameters conflict. This
-module lists those expected rejections.
+module lists those expected rejections, and the other documented responses that schemathesis would count as failures.
 """
 
 from __future__ import annotations
@@ -9,6 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 import schemathesis
+from schemathesis.core.failures import AcceptedNegativeData, ServerError
+
+from kvstore.api.operation_json import TxnComparison, TxnOperation
+from kvstore.api.shared_calls import may_share
 
 ALWAYS_ALLOWED_STATUSES = {401, 403, 404, 409, 429}
 """The client errors that schemathesis itself allows for a valid request."""
@@ -18,13 +22,53 @@ ALLOWED_CODES = {"needs-strong", "bad-fence", "idempotency-key-reused"}
 """The error codes for a condition at a weak consistency level, a fencing token that was never granted, and an
 idempotency key that an earlier generated request used.
 """
+LOOSELY_DESCRIBED_FIELDS = {
+    ("/v1/cluster/address", "address"),  # The pattern checks neither the port range nor IPv6 syntax.
+    ("/v1/restore", "key"),  # A schema cannot say that base64 must decode to UTF-8.
+    ("/v1/restore", "entries"),  # The last part must have no entries.
+    ("/v1/tokens", "allow"),  # A portable pattern cannot list the printable characters of Unicode.
+}
+"""The route and the name of each body field whose schema allows more than the node does."""
 
 
 @schemathesis.hook
 def before_call(context: Any, case: Any, kwargs: Any) -> None:
-    """Shorten lock waits, so that a generated request does not block for minutes."""
-    if isinstance(case.body, dict) and "wait" in case.body and case.meta.generation.mode.is_positive:
-        case.body["wait"] = "10ms"
+    """Shorten waits, so that a generated request does not block for minutes, and write integers as documented."""
+    if case.meta is None or not case.meta.generation.mode.is_positive:
+        return
+    if _waits_for_version(case):
+        case.query["timeout"] = "250ms"
+    if isinstance(case.body, dict):
+        case.body = _with_plain_integers(case.body)
+        if "wait" in case.body:
+            case.body["wait"] = "10ms"
+
+
+def _waits_for_version(case: Any) -> bool:
+    """Return whether a request is a read that waits for a generated version, which was probably never written."""
+    return case.method in ("GET", "HEAD") and "at-least" in (case.query or {})
+
+
+def _with_plain_integers(value: Any) -> Any:
+    """Replace numbers such as 5.0, which JSON Schema counts as integers, with 5."""
+    if isinstance(value, dict):
+        return {name: _with_plain_integers(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_with_plain_integers(item) for item in value]
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+@schemathesis.hook
+def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool:
+    """Return False for a documented response that one of schemathesis's own checks counts as a failure."""
+    query = case.query or {}
+    if isinstance(failure, ServerError):
+        return not (response.status_code == 503 and _waits_for_version(case))
+    if isinstance(failure, AcceptedNegativeData):
+        # The schema of a replica count leaves out 0 and 1, which only the weaker consistency levels accept.
+        has_small_count = any(str(query.get(name)) in ("0", "1", "one") for name in ("r", "w"))
+        return not (response.status_code == 413 or has_small_count)
+    return True
 
 
 @schemathesis.check
@@ -38,7 +82,29 @@ def valid_request_is_accepted(context: Any, response: Any, case: Any) -> None:
         return
     if case.meta is None or not case.meta.generation.mode.is_positive:
         return
-    if case.path == "/v1/cluster/address" and response.json().get("parameter") == "address":
-        return  # The schema's pattern checks neither the port range nor IPv6 syntax.
-    code = "needs-strong" if response.request.method == "HEAD" else response.json().get("code")
-    assert code in ALLOWED_CODES, f"the schema allows this request, but the node rejected it: {status} {code}"
+    problem = {"code": "needs-strong"} if response.request.method == "HEAD" else response.json()
+    code, parameter = problem.get("code"), problem.get("parameter")
+    if code in ALLOWED_CODES or (case.path, parameter) in LOOSELY_DESCRIBED_FIELDS:
+        return
+    assert _has_conflicting_parameters(case, parameter), (
+        f"the schema allows this request, but the node rejected it: {status} {code} {parameter}"
+    )
+
+
+def _has_conflicting_parameters(case: Any, rejected: str | None) -> bool:
+    """Return whether the parameter that the node rejected breaks a documented rule about two parameters."""
+    query, headers = case.query or {}, case.headers or {}
+    match case.path, rejected:
+        case _, "Idempotency-Key":
+            return "idempotency" in query and "Idempotency-Key" not in headers
+        case _, "idempotency":
+            return query.get("idempotency") in ("auto", "logged") and query.get("consistency") in ("weak", "eventual")
+        case "/v1/txn", _:  # The fields that an operation or a comparison needs and allows depend on its kind.
+            return rejected in {"compare", *TxnOperation.__struct_fields__, *TxnComparison.__struct_fields__}
+        case "/v1/kv", "prefix":
+            return case.method == "DELETE" and not query.get("prefix") and str(query.get("all")).lower() != "true"
+        case "/v1/incr/{key}", "min":
+            return "max" in query and int(query["min"]) > int(query["max"])
+        case "/v1/calls", None:
+            return not all(may_share(method, target) for method, target, *_ in case.body)
+    return False

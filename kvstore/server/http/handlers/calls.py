@@ -34,8 +34,8 @@ this time, so one socket write sends them all.
 _HEADERS = f"Content-Type: application/x-ndjson\r\n{NOSNIFF}Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n"
 _STREAM_START = f"HTTP/1.1 200 OK\r\n{_HEADERS}Transfer-Encoding: chunked\r\n\r\n".encode()
 _INHERITED_HEADERS = (hdrs.HOST, hdrs.AUTHORIZATION)
-_is_target = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{1,4000}").fullmatch
-_is_header_value = re.compile(r"[ -~]{0,1024}").fullmatch
+_is_target = re.compile(shared_calls.TARGET_PATTERN).fullmatch
+_is_header_value = re.compile(shared_calls.HEADER_VALUE_PATTERN).fullmatch
 _decode = msgspec.json.Decoder(list[Call]).decode
 _encode_lines = msgspec.json.Encoder().encode_lines
 

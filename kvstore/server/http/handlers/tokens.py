@@ -46,7 +46,8 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
         tuple[Annotated[str, Meta(extra_json_schema={"pattern": "^(read|write|lock|admin)(:.*)?$"})], ...],
         Meta(
             max_length=GRANTS_MAX,
-            description="The permissions. Each is `read`, `write`, `lock` or `admin`, then a colon and a key prefix.",
+            description="The permissions. Each is `read`, `write`, `lock` or `admin`, then a colon and a key prefix. "
+            "The prefix must be printable, and must have no wildcards and no spaces around it.",
         ),
     ] = ()
     expires: Annotated[

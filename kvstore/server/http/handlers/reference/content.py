@@ -112,7 +112,8 @@ def _description(field: JsonObject, is_required: bool) -> str:
 
 def _object_schema(document: JsonObject, schema: JsonObject) -> JsonObject | None:
     """Return the object schema that `schema` (or its first alternative) refers to, or None if there is none."""
-    name = schema.get("anyOf", [schema])[0].get("$ref", "").rpartition("/")[2]
+    reference = schema.get("$ref") or schema.get("anyOf", [schema])[0].get("$ref", "")
+    name = reference.rpartition("/")[2]
     target: JsonObject = document["components"]["schemas"].get(name, {})
     return target if "properties" in target else None
 

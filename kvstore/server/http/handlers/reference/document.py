@@ -67,6 +67,7 @@ def _computed_parts(value_bytes_max: int, n: int, partitions: int) -> JsonObject
             "anyOf": [{"type": "integer", "minimum": majority, "maximum": n}, {"type": "string", "enum": words}]
         },
         "value": {"type": "string", "format": "binary", "maxLength": value_bytes_max},
+        "value size": {"maximum": value_bytes_max},
         "partition": {"type": "integer", "minimum": 0, "maximum": partitions - 1},
         "problem codes": {"enum": list(CODES)},
         "problem": {
