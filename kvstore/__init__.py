@@ -31,11 +31,11 @@ _EXPORTS_BY_MODULE = {
     "kvstore.client.watch": ("AsyncWatch", "Watch"),
     "kvstore.client.registration": ("AsyncRegistration", "Registration"),
     "kvstore.backends.events": ("Event", "PutEvent", "RemovalEvent"),
-    "kvstore.values": (
-        *("Consistency", "Count", "Decision", "Delete", "Entry", "Fence", "Get", "Holder", "Leader", "LockInfo"),
-        *("Operation", "Put", "Receipt", "Value", "Written"),
-        *("Append", "Compare", "GetSet", "Incr", "Touch", "Duration", "EntryWithValue"),
+    "kvstore.values.arguments": ("Consistency", "Count", "Duration", "Fence"),
+    "kvstore.values.results": (
+        *("Decision", "Entry", "EntryWithValue", "Holder", "Leader", "LockInfo", "Receipt", "Value", "Written"),
     ),
+    "kvstore.values.operations": ("Append", "Compare", "Delete", "Get", "GetSet", "Incr", "Operation", "Put", "Touch"),
     "kvstore.errors": (
         *("BadFence", "BadRequest", "ConditionFailed", "DiskFull", "Exists", "Fenced", "KvstoreError", "LockHeld"),
         *("LockLost", "NeedsStrong", "NoNodeReachable", "NotAllowed", "NotApplied", "OutcomeUnknown", "Overloaded"),

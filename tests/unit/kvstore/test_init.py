@@ -28,7 +28,7 @@ def test_all_matches_the_lazy_imports_the_type_stub_and_the_public_classes() -> 
         public = {
             name
             for name, kind in vars(module).items()
-            if inspect.isclass(kind) and kind.__module__ == module.__name__ and not name.startswith("_")
+            if inspect.isclass(kind) and kind.__module__.startswith(module.__name__) and not name.startswith("_")
         }
         assert public - set(kvstore.__all__) <= {"ListPage", "LockLease", "Fencing"}, (
             "only classes that are internal to backends may be left out"

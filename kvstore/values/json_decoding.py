@@ -1,0 +1,30 @@
+"""Decodes a stored value as JSON, for the `json()` methods of results and events."""
+
+from __future__ import annotations
+
+import codecs
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Decoded = typing_extensions.TypeVar("Decoded", default=Any)
+else:
+    Decoded = TypeVar("Decoded")
+ANY_JSON: Any = Any
+"""The default type of decoded JSON, which stands for plain dictionaries, lists, text, numbers, booleans and None."""
+
+
+def decode_json(key: str, value: bytes | None, type: type[Decoded]) -> Decoded:
+    """Decode the value of a key as JSON. Raise ValueError if it is missing, is not JSON, or does not fit the type."""
+    if value is None:
+        raise ValueError(f"No value for {key!r}: only a put has one, and only if it was requested with values=True.")
+    try:
+        decoded: Decoded = msgspec.json.decode(value.removeprefix(codecs.BOM_UTF8), type=type)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"Invalid value: the JSON in {key!r} does not have the requested type. {error}") from error
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ValueError(f"Invalid JSON: the value of {key!r} cannot be decoded. {error}") from error
+    return decoded
