@@ -22,8 +22,8 @@ from locust.exception import CatchResponseError
 from kvstore.backends.arguments import normalize_operation
 from kvstore.backends.cluster.encoding.requests import JSON, request_of
 from kvstore.backends.store import CallOptions
-from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.stores import store_for_address
+from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
 from kvstore.values import Delete, Get, LockLease, Put, Value
 from loadtests.load_test import LoadTest

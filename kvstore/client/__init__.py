@@ -1,7 +1,6 @@
 """The Python client, in a synchronous and an asynchronous form, on top of any backend (see kvstore/backends).
 
-Start with connect.py, then read async_client.py and the modules from which it inherits its methods: keys.py,
-atomic_operations.py, batches.py and prefixes.py. sync_client.py wraps the methods for code without `await`, and runs
-them on the event loop in background_loop.py. Locks and elections are in locks.py and lease_holder.py, watches are in
-watch.py, and keys that live as long as their process are in registration.py.
+Start with connect.py, then read async_client.py, which inherits its methods for keys from methods/. sync/ wraps that
+client for code without `await`. Locks and elections are in locks/, watches are in watches/, and keys that live as long
+as their process are in registration.py.
 """

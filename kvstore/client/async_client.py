@@ -1,6 +1,6 @@
-"""The asynchronous client. It inherits its methods for keys from keys.py, batches.py and prefixes.py.
+"""The asynchronous client. It inherits its methods for keys from the classes in methods/.
 
-sync_client.py offers the same methods without `await` and shows the same docstrings, so they must suit both clients.
+sync/client.py offers the same methods without `await` and shows the same docstrings, so they must suit both clients.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from kvstore.backends.arguments import (
 )
 from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.store import Store
-from kvstore.client.batches import AsyncBatches
-from kvstore.client.keys import AsyncKeys
-from kvstore.client.lease_holder import AsyncLeaseHolder
-from kvstore.client.lease_renewer import Clock
-from kvstore.client.locks import AsyncElection, AsyncLock
-from kvstore.client.overloads import WatchOptions
-from kvstore.client.prefixes import AsyncPrefixes
+from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
+from kvstore.client.locks.lease_holder import AsyncLeaseHolder
+from kvstore.client.locks.lease_renewer import Clock
+from kvstore.client.methods.batches import AsyncBatches
+from kvstore.client.methods.keys import AsyncKeys
+from kvstore.client.methods.overloads import WatchOptions
+from kvstore.client.methods.prefixes import AsyncPrefixes
 from kvstore.client.registration import AsyncRegistration
 from kvstore.client.session import AsyncSession
-from kvstore.client.watch import AsyncWatch
+from kvstore.client.watches.watch import AsyncWatch
 from kvstore.errors import BadRequest
 from kvstore.values import (
     Consistency,

@@ -10,7 +10,7 @@ from kvstore.backends.credentials import Credentials, File
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import resolve_address, resolve_follow_members, store_for_address
-from kvstore.client.sync_client import Client
+from kvstore.client.sync.client import Client
 from kvstore.values import Consistency, Duration
 
 

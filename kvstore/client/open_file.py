@@ -11,7 +11,7 @@ from kvstore.backends.arguments import to_seconds
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.sync_client import Client
+from kvstore.client.sync.client import Client
 from kvstore.values import Consistency, Duration
 
 __all__ = ["open", "open_async"]

@@ -17,8 +17,8 @@ from typing import Self
 from msgspec.structs import replace
 
 from kvstore.backends.store import CallOptions, Store, StoreOpener
-from kvstore.client.lease_renewer import RENEW_AFTER, RETRY_AFTER
-from kvstore.client.sync_locks import RunOnLoop
+from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
+from kvstore.client.locks.sync_locks import RunOnLoop
 from kvstore.errors import BadRequest, ConditionFailed, KvstoreError, NotApplied, OutcomeUnknown
 from kvstore.values import Delete, Get, Put
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.api.sessions import NEW, SessionVersions
 from kvstore.backends.arguments import optional, to_text
 from kvstore.backends.store import Store, StoreOpener
-from kvstore.client.keys import AsyncKeys
+from kvstore.client.methods.keys import AsyncKeys
 from kvstore.errors import BadRequest
 from kvstore.values import Consistency
 

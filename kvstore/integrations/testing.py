@@ -14,9 +14,9 @@ from typing import Self
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.stores import store_for_address
-from kvstore.client.sync_client import Client
+from kvstore.client.sync.background_loop import BackgroundLoop
+from kvstore.client.sync.client import Client
 from kvstore.tools.local.cluster import CLAIM_PORT_OFFSET, ClusterFailed, LocalCluster, free_layout, plain_environment
 
 NODES_MAX = 10

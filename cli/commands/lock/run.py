@@ -29,7 +29,7 @@ from kvstore.cli.common.output import escape_unprintable, note
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
 if TYPE_CHECKING:
-    from kvstore.client.locks import AsyncLock
+    from kvstore.client.locks.async_locks import AsyncLock
 
 GRACE_S = 2.0
 """The time between SIGTERM and SIGKILL for a command whose lock is being lost."""

@@ -54,7 +54,7 @@ class HttpStore:
     """A Store that keeps its data in a kvstore cluster. kvstore/backends/store.py documents the methods in full."""
 
     can_start_on_calling_thread = True
-    """Once the store is open, a key operation may start outside the event loop (see kvstore/client/calling_thread.py).
+    """Once the store is open, a key operation may start outside the event loop (see client/sync/calling_thread.py).
     """
 
     def __init__(

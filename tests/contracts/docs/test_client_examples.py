@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from kvstore.backends import store
-from kvstore.client import lease_holder
+from kvstore.client.locks import lease_holder
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.repository import ROOT
 

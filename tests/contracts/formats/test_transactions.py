@@ -11,7 +11,7 @@ from pathlib import Path
 from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.api.sessions import SessionVersions
 from kvstore.backends.file.store import FileStore
-from kvstore.client.sync_client import Client
+from kvstore.client.sync.client import Client
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model import intents, operations
 from kvstore.cluster.model.requests import FencingToken

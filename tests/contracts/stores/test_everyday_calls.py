@@ -15,7 +15,7 @@ import pytest
 import kvstore
 from kvstore import AsyncClient, Client, Put
 from kvstore.api.limits import BATCH_BYTES_MAX
-from kvstore.client import batches
+from kvstore.client.methods import batches
 
 
 @dataclass

@@ -48,8 +48,8 @@ def test_listings_match_a_model(db: Client, short_ttl: float, monkeypatch: pytes
     assert [entry.key for entry in db.list(start="b/", end="b0", delimiter="/")] == ["b/"]  # The key "b/" has expired.
     for _ in range(30):
         page_keys = source.choice([2, 7, 100])
-        monkeypatch.setattr("kvstore.client.listing.FIRST_PAGE_KEYS", 1)
-        monkeypatch.setattr("kvstore.client.listing.LIST_LIMIT_MAX", page_keys)
+        monkeypatch.setattr("kvstore.client.methods.listing.FIRST_PAGE_KEYS", 1)
+        monkeypatch.setattr("kvstore.client.methods.listing.LIST_LIMIT_MAX", page_keys)
         prefix = random_text(source, 0, 1)
         options: dict[str, Any] = {
             name: source.choice([None, None, prefix + random_text(source, 1, 3), random_text(source, 1, 2)])

@@ -10,8 +10,8 @@ import pytest
 
 import kvstore
 from kvstore import Client, Compare, Delete, Event, Get, Incr, Put
-from kvstore.client import watched_keys
 from kvstore.client.stores import backend_kind
+from kvstore.client.watches import watched_keys
 from tests.support.client_helpers import next_changes, next_events
 from tests.support.cluster_harness import wait_until
 

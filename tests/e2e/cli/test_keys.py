@@ -33,7 +33,7 @@ code = main()
 heavy = {
     "aiosqlite",
     "aiohttp", "yarl", "rich", "structlog", "cryptography", "opentelemetry", "prometheus_client", "sqlite3", "uvloop",
-    "kvstore.server", "kvstore.cluster.protocol", "kvstore.backends.cluster.routing", "kvstore.client.sync_client",
+    "kvstore.server", "kvstore.cluster.protocol", "kvstore.backends.cluster.routing", "kvstore.client.sync.client",
 }.intersection(sys.modules)
 sys.exit(f"imported {heavy}" if heavy else code)
 """

@@ -2,7 +2,7 @@
 
 Any node can serve any key. Routing only chooses the node that is tried first.
 
-The first attempt of a synchronous call may run outside the event loop (kvstore/client/calling_thread.py). That attempt
+The first attempt of a synchronous call may run outside the event loop (client/sync/calling_thread.py). That attempt
 uses route_of(), first_endpoint(), note_response() and deprioritize(), so these methods must stay safe without a lock
 and must not create tasks.
 """

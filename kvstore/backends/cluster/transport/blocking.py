@@ -1,7 +1,7 @@
 """Sends one short request from the calling thread, which saves a synchronous call two thread switches.
 
 The thread blocks only briefly. If the response takes longer, the event loop takes over the same socket, so the request
-is not sent again. kvstore/client/calling_thread.py decides which calls are sent this way.
+is not sent again. kvstore/client/sync/calling_thread.py decides which calls are sent this way.
 """
 
 from __future__ import annotations

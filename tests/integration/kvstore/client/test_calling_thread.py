@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from kvstore.api import request_ids
 from kvstore.backends.cluster.transport import blocking, known_addresses
-from kvstore.client import background_loop
+from kvstore.client.sync import background_loop
 from tests.support.scripted_node import (
     VALUE,
     WRITTEN,

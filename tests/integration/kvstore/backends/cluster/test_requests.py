@@ -142,7 +142,7 @@ async def test_listing_option_that_older_nodes_reject_goes_to_a_newer_node_or_is
 async def test_long_listing_requests_a_page_early_and_reports_its_error_in_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvstore.client.listing.PREFETCH_AGE_S_MAX", math.inf)
+    monkeypatch.setattr("kvstore.client.methods.listing.PREFETCH_AGE_S_MAX", math.inf)
     node = ScriptedNode(*map(listing_page, "abc"), problem(403, "forbidden"))
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         entries = client.list()
@@ -161,7 +161,7 @@ async def test_long_listing_requests_a_page_early_and_reports_its_error_in_order
 async def test_long_listing_allows_large_pages_only_within_its_limit_and_for_small_values(
     monkeypatch: pytest.MonkeyPatch, limit: int | None, value_bytes: int, is_large: bool
 ) -> None:
-    monkeypatch.setattr("kvstore.client.listing.PREFETCH_AGE_S_MAX", math.inf)
+    monkeypatch.setattr("kvstore.client.methods.listing.PREFETCH_AGE_S_MAX", math.inf)
     item = {"version": "1", "size": value_bytes, "content_type": "t", "value": "x" * value_bytes}
     pages = [Respond(200, {"keys": [{"key": key, **item}], "next": key}) for key in "abc"]
     node = ScriptedNode(*pages, listing_page("d", is_last=True))

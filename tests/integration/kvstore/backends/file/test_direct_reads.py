@@ -14,7 +14,7 @@ import pytest
 
 import kvstore
 from kvstore.backends.file.store import FileStore
-from kvstore.client.sync_client import Client
+from kvstore.client.sync.client import Client
 from kvstore.storage.shared_file import direct
 from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 

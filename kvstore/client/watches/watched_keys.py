@@ -16,7 +16,7 @@ from contextlib import aclosing
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.store import CallOptions, Store, StoreOpener
-from kvstore.client.outage import Outage
+from kvstore.client.watches.outage import Outage
 from kvstore.errors import NoNodeReachable, ReadFailed, Unavailable
 from kvstore.values import Entry, ListPage
 

@@ -17,8 +17,8 @@ from kvstore.backends.arguments import (
     optional,
     to_seconds,
 )
-from kvstore.client.base import ClientBase, exists_as_version_mismatch
-from kvstore.client.overloads import TxnOptions
+from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
+from kvstore.client.methods.overloads import TxnOptions
 from kvstore.errors import Exists, NotFound
 from kvstore.values import (
     Append,

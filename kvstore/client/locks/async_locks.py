@@ -10,7 +10,7 @@ import math
 from collections.abc import Coroutine
 from typing import Any
 
-from kvstore.client.lease_holder import AsyncLeaseHolder, coroutine_function
+from kvstore.client.locks.lease_holder import AsyncLeaseHolder, coroutine_function
 from kvstore.values import Leader
 
 

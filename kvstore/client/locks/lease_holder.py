@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar
 
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
-from kvstore.client.lease_renewer import Clock, LeaseRenewer
+from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.values import Fence, LockLease
 

@@ -25,8 +25,8 @@ from typing import Any, Generic, TypeVar
 from kvstore.backends.store import Store
 from kvstore.backends.unpatched import is_patched
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.background_loop import BackgroundLoop, closed_during_call
-from kvstore.client.keys import AsyncKeys
+from kvstore.client.methods.keys import AsyncKeys
+from kvstore.client.sync.background_loop import BackgroundLoop, closed_during_call
 from kvstore.values import Consistency
 
 Result = TypeVar("Result")

@@ -16,9 +16,9 @@ from kvstore.backends.arguments import (
     to_prefix,
     to_text,
 )
-from kvstore.client.base import ClientBase
-from kvstore.client.listing import KeyPager
-from kvstore.client.overloads import ListingOptions
+from kvstore.client.methods.base import ClientBase
+from kvstore.client.methods.listing import KeyPager
+from kvstore.client.methods.overloads import ListingOptions
 from kvstore.errors import BadRequest
 from kvstore.values import (
     Consistency,

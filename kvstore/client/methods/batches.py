@@ -15,8 +15,8 @@ from kvstore.backends.arguments import (
     to_text,
 )
 from kvstore.backends.store import BatchResults
-from kvstore.client.base import ClientBase, exists_as_version_mismatch
-from kvstore.client.overloads import BatchOptions
+from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
+from kvstore.client.methods.overloads import BatchOptions
 from kvstore.errors import BadRequest, Exists, KvstoreError, NotApplied, OutcomeUnknown, TooLarge
 from kvstore.values import (
     Consistency,

@@ -20,16 +20,16 @@ from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.store import CALLER, BatchResults, DirectReads, Store
 from kvstore.backends.unpatched import is_patched
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.background_loop import BackgroundLoop
-from kvstore.client.batches import KeysAndValues, distinct_keys, values_by_key
-from kvstore.client.calling_thread import CallingThread
-from kvstore.client.keys import AsyncKeys
-from kvstore.client.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
+from kvstore.client.locks.sync_locks import Election, Lock
+from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_by_key
+from kvstore.client.methods.keys import AsyncKeys
+from kvstore.client.methods.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
+from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
 from kvstore.client.registration import Registration
 from kvstore.client.session import AsyncSession
-from kvstore.client.sync_locks import Election, Lock
-from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
-from kvstore.client.watch import Watch
+from kvstore.client.sync.background_loop import BackgroundLoop
+from kvstore.client.sync.calling_thread import CallingThread
+from kvstore.client.watches.watch import Watch
 from kvstore.errors import KvstoreError, VersionMismatch
 from kvstore.values import (
     Append,

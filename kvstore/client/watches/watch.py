@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.store import StoreOpener
-from kvstore.client.outage import Outage
-from kvstore.client.watched_keys import WatchedKeys
+from kvstore.client.watches.outage import Outage
+from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import OutcomeUnknown
 from kvstore.values import Duration
 

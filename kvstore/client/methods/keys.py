@@ -17,10 +17,10 @@ from kvstore.backends.arguments import (
     to_text,
     to_version,
 )
-from kvstore.client.atomic_operations import AsyncAtomicOperations
-from kvstore.client.base import exists_as_version_mismatch
-from kvstore.client.compare_and_set import compare_and_write, write_if_value_equals
-from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
+from kvstore.client.methods.atomic_operations import AsyncAtomicOperations
+from kvstore.client.methods.base import exists_as_version_mismatch
+from kvstore.client.methods.compare_and_set import compare_and_write, write_if_value_equals
+from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
 from kvstore.errors import Exists, VersionMismatch
 from kvstore.values import (
     ANY_JSON,

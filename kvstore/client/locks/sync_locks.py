@@ -1,4 +1,4 @@
-"""The synchronous locks and elections, which wrap the asynchronous ones in locks.py.
+"""The synchronous locks and elections, which wrap the asynchronous ones in async_locks.py.
 
     with client.lock("reports", ttl=10) as lock:    # The lease is renewed in the background while the block runs.
         client.put("report", text, fence=lock)      # The store rejects this write if a later holder has used the key.
@@ -15,8 +15,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Self
 
-from kvstore.client.lease_holder import Acquisition, AsyncLeaseHolder
-from kvstore.client.locks import AsyncElection, AsyncLock
+from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
+from kvstore.client.locks.lease_holder import Acquisition, AsyncLeaseHolder
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.values import Fence, Leader
 
