@@ -1,0 +1,53 @@
+"""Pickles of the public types that were made by the released builds can still be loaded.
+
+Each sample is named after the commit that made it. It holds a list of the objects that these tests expect.
+"""
+
+import pickle
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+
+RECEIPT = kvstore.Receipt("strong", 3, 2, 2, ("n1", "n2"), "n1", 1)
+FENCE = kvstore.Fence("lock", 7)
+
+
+def load(commit: str) -> list[Any]:
+    return pickle.loads(Path(__file__).with_name(f"{commit}.pickle").read_bytes())
+
+
+@pytest.mark.parametrize("commit", ["4faefa2", "4ccdb3c"])
+def test_results_operations_and_errors_of_a_release_are_unpickled(commit: str) -> None:
+    *values, error = load(commit)[:12]
+    assert values == [
+        RECEIPT,
+        kvstore.Value("k", b"v", "01", "text/plain", 1.5, RECEIPT),
+        kvstore.Written("k", "01", "strong", 2, 3, RECEIPT),
+        kvstore.Entry("k", "01", 1, "text/plain", b"v"),
+        FENCE,
+        kvstore.LockInfo("lock", "me", 7, 10.0, 9.0, 0, 1, (kvstore.Holder("me", 7, 10.0),)),
+        kvstore.Decision("vote", "a", {"x": 1}, True),
+        kvstore.Leader("e", "a", 7),
+        kvstore.Put("k", b"v", "01", fence=FENCE),
+        kvstore.Get("k"),
+        kvstore.Delete("k", "01"),
+    ]
+    assert isinstance(error, kvstore.VersionMismatch)
+    assert (error.detail, error.status, error.receipt, error.fields) == ("changed", 412, RECEIPT, {"version": "02"})
+
+
+def test_transaction_steps_events_and_clients_of_the_second_build_are_unpickled() -> None:
+    *values, cluster, async_cluster, etcd, async_file = load("4ccdb3c")[12:]
+    assert values == [
+        kvstore.Incr("k", 2),
+        kvstore.Append("k", "v"),
+        kvstore.Touch("k", 5.0),
+        kvstore.GetSet("k", "v"),
+        kvstore.Compare("k", exists=True),
+        kvstore.Event("k", "put", "01", b"v"),
+    ]
+    assert type(cluster) is type(etcd) is kvstore.Client
+    assert type(async_cluster) is type(async_file) is kvstore.AsyncClient
