@@ -330,6 +330,8 @@ class LockProxy:
                 assert not isinstance(outcome, LockBusy | LockQueued)
                 if isinstance(outcome, LockNotHeld) and is_release and may_be_done:
                     break  # Either an earlier candidate released the lock, or the token never held it.
+                if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) and may_be_done:
+                    break  # This candidate changed nothing, but an earlier one may have.
                 return outcome
             may_be_done = may_be_done or (isinstance(reply, NoReply) and reply.sent)
         return Unknown(majority, 0, (), None) if may_be_done else ReplicasUnavailable(majority, 0, ())
