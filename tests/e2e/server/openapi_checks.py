@@ -65,9 +65,12 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
     if isinstance(failure, ServerError):
         return not (response.status_code == 503 and _waits_for_version(case))
     if isinstance(failure, AcceptedNegativeData):
-        # The schema of a replica count leaves out 0 and 1, which only the weaker consistency levels accept.
-        has_small_count = any(str(query.get(name)) in ("0", "1", "one") for name in ("r", "w"))
-        return not (response.status_code == 413 or has_small_count)
+        # A retry gets the stored response even if its `r` or `w` is too small or too large.
+        is_retry = "idempotent-replayed" in response.headers
+        # The schema of a replica count leaves out 1, which only the weaker consistency levels accept.
+        is_weak = query.get("consistency") in ("weak", "eventual")
+        asks_one_replica = any(str(query.get(name)) in ("1", "one") for name in ("r", "w"))
+        return not (response.status_code == 413 or is_retry or (is_weak and asks_one_replica))
     return True
 
 

@@ -55,7 +55,7 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
         Meta(
             description="The lifetime of the token, such as `90d`, up to ten years. By default it never expires. "
             "A token never expires later than the token that created it.",
-            extra_json_schema={"pattern": "^[1-9][0-9]{0,8}(ms|s|m|h|d)$"},
+            extra_json_schema={"override": {"anyOf": [{"use": "token lifetime"}, {"type": "null"}]}},
         ),
     ] = None
 
