@@ -12,7 +12,7 @@ from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.common import signals
 
 if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
+    from typing_extensions import Buffer
 
 GRACE_S = 0.5
 """How long a stream waits for its reader in total after a signal. A working reader gets the last lines in this time."""
@@ -33,7 +33,7 @@ class InterruptibleOutput(io.FileIO):
         self._has_reader = IS_POSIX and not self.seekable()  # Windows can only select() on sockets.
         self._grace_left_s = GRACE_S
 
-    def write(self, data: ReadableBuffer) -> int:
+    def write(self, data: Buffer) -> int:
         """Write as much of the data as is possible without blocking on a reader, and return the number of bytes."""
         if not self._has_reader:
             return super().write(data)

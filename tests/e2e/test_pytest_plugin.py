@@ -91,4 +91,4 @@ def test_plugin_is_registered_and_imports_nothing_else() -> None:
     assert project["entry-points"]["pytest11"] == {PLUGIN: PLUGIN}
     code = f"import sys, pytest; before = set(sys.modules); import {PLUGIN}; print(*set(sys.modules) - before)"
     imported = subprocess.check_output([sys.executable, "-P", "-c", code], text=True)
-    assert set(imported.split()) == {"kvstore", "kvstore.integrations", PLUGIN}
+    assert set(imported.split()) == {"kvstore", "kvstore.moved_modules", "kvstore.integrations", PLUGIN}
