@@ -71,6 +71,8 @@ class Queries:
         self._watches = watches
         self._reads: dict[Query, _SharedRead] = {}
         self._last_strong_read = asyncio.get_running_loop().time()
+        self._is_failing = False
+        """True if the most recent strong read failed because kvstore was unavailable."""
 
     async def respond(self, request: web.Request, query: Query) -> web.Response:
         """Run a query as the parameters `index`, `wait`, `stale` and `consistent` ask."""
@@ -133,10 +135,12 @@ class Queries:
         try:
             result = await (self._read_unless_unavailable(query) if query.may_be_stale else query.read("strong"))
         except OUTAGE_ERRORS:
+            self._is_failing = True
             if not query.may_be_stale:
                 raise
             return replace(await query.read("weak"), is_stale=True)
         self._last_strong_read = asyncio.get_running_loop().time()
+        self._is_failing = False
         return result
 
     async def _read_unless_unavailable(self, query: Query) -> Result:
@@ -149,7 +153,9 @@ class Queries:
                 try:
                     await self._client.exists(query.scope.key or "/", timeout=QUORUM_CHECK_S)
                 except KvstoreError as error:
-                    if isinstance(error, QuorumUnavailable) and not reading.done():
+                    # A timeout alone may only mean that the cluster is slow, unless an earlier read has failed too.
+                    is_outage = isinstance(error, OUTAGE_ERRORS if self._is_failing else QuorumUnavailable)
+                    if is_outage and not reading.done():
                         raise
             return await reading
         finally:
