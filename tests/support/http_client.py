@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import count
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -183,4 +182,7 @@ def wait_all_alive(clients: Mapping[str, Client]) -> None:
 
 def key_with_primary(client: Client, name: str, prefix: str) -> str:
     """Return a key under the prefix whose primary is the named node."""
-    return next(key for number in count() if client.placement(key := f"{prefix}/{number}")["primary"] == name)
+    for number in range(5_000):
+        if client.placement(key := f"{prefix}/{number}")["primary"] == name:
+            return key
+    raise AssertionError(f"{name} is the primary of no key, so it is probably down")
