@@ -248,6 +248,7 @@ def test_interrupted_import_and_export_resume(
         exporting.send_signal(signal.SIGCONT)
         time.sleep(0.005)
         exporting.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, exporting.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)  # A signal takes effect later.
     exporting.send_signal(signum)
     exporting.send_signal(signal.SIGCONT)
     exporting.communicate(timeout=60)
