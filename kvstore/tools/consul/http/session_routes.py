@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
 from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
 
+from kvstore.errors import KvstoreError
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.http import parsing, responses
 from kvstore.tools.consul.http.queries import Queries, Query, Result, digest_index
@@ -70,7 +72,8 @@ class SessionRoutes:
         """End a session, and release or delete its keys."""
         session_id = parsing.session_id(session_id)
         await self._sessions.destroy(session_id)
-        await self._sweeper.sweep(session_id)
+        with suppress(GatewayError, KvstoreError):  # The session has ended, and the sweeper will retry its keys.
+            await self._sweeper.sweep(session_id)
         return responses.json_response(request, True)
 
     async def info(self, request: web.Request, session_id: str) -> web.Response:

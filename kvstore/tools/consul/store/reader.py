@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from kvstore.api.limits import OPERATIONS_MAX
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import KvstoreError, NotAllowed, TooLarge
+from kvstore.errors import KvstoreError, NotAllowed, NotApplied, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import KeyEntry
 from kvstore.tools.consul.store.pauses import PAUSE_S_MAX, Pauses
@@ -79,13 +79,23 @@ class Reader:
     async def delete_prefix(self, prefix: str) -> None:
         """Delete the keys with a prefix, one batch at a time."""
         self._keys.refuse_reserved(prefix)
-        batch: list[Entry] = []
-        async for entry in self._visible_entries(prefix, "", False, "strong"):
-            batch.append(entry)
-            if len(batch) == DELETES_PER_BATCH:
-                await self._delete(batch)
-                batch = []
-        await self._delete(batch)
+        has_deleted = False
+        try:
+            async for batch in self._batches(prefix):
+                await self._release_ended(batch)  # This starts the lock-delays that are due.
+                results = await self._client.batch([Delete(entry.key) for entry in batch])
+                has_deleted |= any(not isinstance(result, NotApplied) for result in results)
+                for result in results:
+                    if isinstance(result, KvstoreError):
+                        raise result
+        except (GatewayError, KvstoreError) as error:
+            if not has_deleted:
+                raise
+            # The error's own text would say that nothing was written.
+            reason = error.code if isinstance(error, KvstoreError) else "timeout"
+            status = 403 if isinstance(error, NotAllowed) else 500
+            message = f"Partial delete: some keys below {prefix!r} may be gone, and others may remain ({reason})."
+            raise GatewayError(status, message) from error
 
     @asynccontextmanager
     async def _listing_slot(self) -> AsyncIterator[None]:
@@ -99,11 +109,15 @@ class Reader:
         finally:
             self._listing_slots.release()
 
-    async def _delete(self, entries: list[Entry]) -> None:
-        await self._release_ended(entries)  # This starts the lock-delays that are due.
-        for result in await self._client.batch([Delete(entry.key) for entry in entries]) if entries else ():
-            if isinstance(result, KvstoreError):
-                raise result
+    async def _batches(self, prefix: str) -> AsyncIterator[list[Entry]]:
+        batch: list[Entry] = []
+        async for entry in self._visible_entries(prefix, "", False, "strong"):
+            batch.append(entry)
+            if len(batch) == DELETES_PER_BATCH:
+                yield batch
+                batch = []
+        if batch:
+            yield batch
 
     async def _list_one_moment(self, prefix: str, separator: str, values: bool, deadline: float) -> list[Entry | Value]:
         """List a prefix until two listings agree, which means that they were both true at a moment between them.

@@ -167,3 +167,11 @@ def test_callers_get_only_the_permissions_of_the_gateways_token(tmp_path):
                 response = gateway.send(*request, headers={"X-Consul-Token": ROOT_TOKEN})
                 assert (response.status, response.body.startswith(b"Permission denied")) == (403, True)
             wait_until(lambda: "_consul/" in gateway.log(), "the gateway has named the missing permission")
+
+        mixed = cli("token", "create", "mixed", "--allow", "read:app/", "--allow", "write:app/mine/").out.decode()
+        assert cli("put", "app/mine/a", "1").code == 0
+        with GatewayProcess(cluster.endpoints, KVSTORE_TOKEN=mixed.strip()) as gateway:
+            partial = gateway.send("DELETE", "kv/app/?recurse")
+            assert (partial.status, partial.body.startswith(b"Partial delete")) == (403, True), partial.body
+            assert gateway.get("kv/app/?keys").json() == ["app/a"]
+            assert gateway.send("DELETE", "kv/app/?recurse").body.startswith(b"Permission denied")
