@@ -18,7 +18,7 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     import click
     from click.core import ParameterSource
 
-    from kvstore.api.addresses import DEFAULT_ENDPOINTS
+    from kvstore.api.isolation import default_endpoints
     from kvstore.api.platforms import IS_POSIX
     from kvstore.cli.common.errors import (
         CommandFailed,
@@ -137,7 +137,7 @@ def _windows_stub(name: str) -> click.Command:
 @option(
     "--endpoints",
     metavar="LIST",
-    default=DEFAULT_ENDPOINTS,
+    default=default_endpoints,
     show_default=False,
     help=f"{ENDPOINTS_HELP} [default: the nodes of `kvstore dev`]",
 )

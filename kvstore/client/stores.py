@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from kvstore.api.addresses import DEFAULT_ENDPOINTS, as_address_list, backend_kind, parse_endpoints, parse_file_address
+from kvstore.api.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
+from kvstore.api.isolation import configured_endpoints
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.store import TIMEOUT_S, Store
 
@@ -26,7 +27,7 @@ def resolve_address(
     """
     if address is not None:
         return address
-    address = environ.get("KVSTORE_ENDPOINTS") or DEFAULT_ENDPOINTS
+    address = configured_endpoints(environ)
     try:
         member_addresses(address, credentials)
     except ValueError as error:

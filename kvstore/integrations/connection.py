@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import kvstore
+from kvstore.api import isolation
 
 
 class Connection:
@@ -16,27 +17,37 @@ class Connection:
     that kept its first address would write to the store of an earlier test, or to the developer's real store.
     """
 
-    def __init__(self, address: str | Iterable[str] | None, options: Mapping[str, Any]) -> None:
-        """Create the client from the arguments of `kvstore.connect()`, and raise that function's errors."""
-        self._address = address
+    def __init__(
+        self, address: str | Iterable[str] | None, options: Mapping[str, Any], *, is_project_setting: bool
+    ) -> None:
+        """Create the client from the arguments of `kvstore.connect()`, and raise that function's errors.
+
+        If the address is a setting of the project and was not chosen by a test, isolated tests ignore it.
+        """
+        self._is_project_setting = is_project_setting
         # Sessions and rate limits need the latest value, even if the nodes default to weak consistency.
         self._options: dict[str, Any] = {"consistency": "strong", **options}
-        self._current = self._connect()
+        self._own_client = None if address is None else kvstore.connect(address, **self._options)
+        self._follower = self._connect() if address is None else None
 
     @property
     def client(self) -> kvstore.Client:
         """The client for the next call."""
-        endpoints, client = self._current
-        if self._address is None and endpoints != os.environ.get("KVSTORE_ENDPOINTS"):
+        if self._own_client is not None and not (self._is_project_setting and isolation.temporary_store()):
+            return self._own_client
+        follower = self._follower
+        if follower is None or follower[0] != isolation.configured_endpoints(os.environ):
             # Other threads may still use the old client. It closes itself when it is garbage collected.
-            _, client = self._current = self._connect()
-        return client
+            follower = self._follower = self._connect()
+        return follower[1]
 
     def close(self) -> None:
-        """Close the client."""
-        _, client = self._current
-        client.close()
+        """Close the clients."""
+        if self._own_client is not None:
+            self._own_client.close()
+        if self._follower is not None:
+            self._follower[1].close()
 
-    def _connect(self) -> tuple[str | None, kvstore.Client]:
-        """Return the value of `KVSTORE_ENDPOINTS` and a new client. Threads replace the two as one pair."""
-        return os.environ.get("KVSTORE_ENDPOINTS"), kvstore.connect(self._address, **self._options)
+    def _connect(self) -> tuple[str, kvstore.Client]:
+        """Return the address from the environment and a new client for it. Threads replace the two as one pair."""
+        return isolation.configured_endpoints(os.environ), kvstore.connect(**self._options)

@@ -27,6 +27,7 @@ from kvstore.integrations.connection import Connection
 
 try:
     from asgiref.sync import sync_to_async
+    from django.conf import Settings, UserSettingsHolder, settings
     from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
     from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, InvalidCacheBackendError
 except ModuleNotFoundError as error:
@@ -265,14 +266,25 @@ def _shared_connection(location: Location, options: Mapping[str, Any]) -> Connec
             "Invalid OPTIONS in CACHES: kvstore does not evict entries, so remove MAX_ENTRIES and CULL_FREQUENCY."
         )
     address = f"file:{os.fspath(location)}" if isinstance(location, os.PathLike) else location or None
-    identity = repr((address, sorted(options.items())))
+    is_project_setting = _is_in_project_settings(location)
+    identity = repr((address, sorted(options.items()), is_project_setting))
     if identity not in _connections:
         try:
             # If two threads get here, the second client is dropped before it has opened a connection.
-            _connections.setdefault(identity, Connection(address, options))
+            _connections.setdefault(identity, Connection(address, options, is_project_setting=is_project_setting))
         except (TypeError, ValueError, kvstore.BadRequest) as error:
             raise InvalidCacheBackendError(f"Invalid LOCATION or OPTIONS in CACHES: {error}") from error
     return _connections[identity]
+
+
+def _is_in_project_settings(location: Location) -> bool:
+    """Return whether a LOCATION comes from the project's own settings, and not from `override_settings()` in a test."""
+    if not settings.configured:
+        return False
+    layer = settings._wrapped  # noqa: SLF001 - Django has no public way to look beneath an override
+    while isinstance(getattr(layer, "default_settings", None), Settings | UserSettingsHolder):
+        layer = layer.default_settings
+    return any(cache.get("LOCATION") == location for cache in layer.CACHES.values())
 
 
 def _text_or_digest(text: str, bytes_max: int) -> str:

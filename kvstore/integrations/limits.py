@@ -23,6 +23,7 @@ import msgspec
 
 import kvstore
 from kvstore.api.addresses import parse_endpoints
+from kvstore.api.isolation import is_isolated_test_running
 from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.rate_windows import FixedWindow, MovingWindow, SlidingWindow
@@ -87,7 +88,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         try:
             self._prefix = _checked_prefix(key_prefix)
-            self._connection = Connection(_endpoints(uri), options)
+            self._connection = Connection(_endpoints(uri), options, is_project_setting=not is_isolated_test_running())
         except (ValueError, TypeError, kvstore.BadRequest) as error:
             raise ConfigurationError(f"Invalid rate limit storage: {error}") from error
         self._ttl_s_min = TTL_S_MIN
