@@ -56,6 +56,11 @@ so it must stay byte for byte.
 """
 
 
+def is_generated_key(idempotency_key: str | None) -> bool:
+    """Return True if a client generated this idempotency key. A caller can only have it from an OutcomeUnknown."""
+    return idempotency_key is not None and idempotency_key.startswith(GENERATED_KEY_PREFIX)
+
+
 def key_path(key: str | bytes) -> str:
     """Return the URL path of a key. Special characters are percent-encoded, except for `/`."""
     return KEYS + quote(key, safe="/")

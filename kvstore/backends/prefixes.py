@@ -30,7 +30,7 @@ async def count(store: Store, prefix: str, options: CallOptions, progress: Progr
 async def delete(store: Store, prefix: str, options: CallOptions, progress: Progress | None) -> int:
     """Delete all keys that start with `prefix`, and return their number.
 
-    Raise OutcomeUnknown if a page fails after earlier pages were deleted.
+    Raise OutcomeUnknown without an idempotency key if a later page fails and keys may have been deleted.
     """
     total = 0
     after = None
@@ -38,7 +38,8 @@ async def delete(store: Store, prefix: str, options: CallOptions, progress: Prog
         try:
             page_count, after = await store.delete_page(prefix, after, _page_options(options, after))
         except KvstoreError as error:
-            if not total:
+            # A repeated call starts at the first page, so the idempotency key of a later page is of no use to it.
+            if after is None or not (total or isinstance(error, OutcomeUnknown)):
                 raise
             total += error.fields.get("deleted", 0)
             detail = (

@@ -56,7 +56,7 @@ def problem(
 ) -> Respond:
     """Return the action that responds with problem details."""
     body = {"code": code, "detail": f"Scripted error: {code}", "outcome": outcome, "status": status, **fields}
-    return Respond(status, body, headers or {})
+    return Respond(status, {"type": f"urn:kvstore:{code}", **body}, headers or {})
 
 
 UNAVAILABLE = problem(503, "quorum-unavailable", needed=2, got=1)

@@ -6,7 +6,7 @@ caller's position in the queue. Older nodes ignore that header and put the reque
 
 Each request carries a new lock token, the secret that identifies the holder. If the caller never sees the response,
 because the connection broke or the call was cancelled, the token may hold the lock without anyone using it. Such
-orphaned tokens are released in the background.
+orphaned tokens are released in the background, and so is a token whose release failed.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from kvstore.api.durations import duration_text
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
+from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
 from kvstore.values import LockLease
@@ -42,28 +43,11 @@ class HttpLocks:
     def __init__(self, nodes: Nodes, *, idempotent: bool) -> None:
         self._nodes = nodes
         self._idempotent = idempotent
-        self._orphans: dict[tuple[str, str], float] = {}
-        """The lock tokens of failed or cancelled acquire requests, which may hold a lock that nobody uses.
-
-        Maps the lock name and the token to the time at which the lease would expire anyway.
-        """
-        self._maybe_in_flight: set[str] = set()
-        """The lock tokens of cancelled acquire requests that may still be on their way to a node.
-
-        An acquire request that was combined with other calls into one HTTP request cannot be aborted, so a release may
-        overtake it. These tokens are therefore released twice.
-        """
-        self._releasing: asyncio.Task[None] | None = None
+        self._orphans = OrphanedLocks()
 
     async def close(self) -> None:
         """Wait briefly for the background releases of locks that cancelled requests may hold, and then give up."""
-        task = self._releasing
-        if task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop():
-            try:
-                await asyncio.wait([task], timeout=RELEASE_TIMEOUT_S)
-            finally:
-                task.cancel()
-            await asyncio.wait([task])
+        await self._orphans.close(RELEASE_TIMEOUT_S)
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float
@@ -109,7 +93,16 @@ class HttpLocks:
             left_s = max(deadline_s - now_s(), 0.001)
 
     async def release(self, name: str, token: str, timeout_s: float) -> None:
-        """Release the lock. If a response was lost and the retry gets `lock-lost`, the first request succeeded."""
+        """Release the lock. After a temporary error, keep trying in the background."""
+        try:
+            with advising(RELEASE_UNKNOWN):
+                await self._send_release(name, token, timeout_s)
+        except TEMPORARY_ERRORS:
+            self._orphans.add(partial(self._try_release, name, token, RELEASE_TIMEOUT_S), has_failed=True)
+            raise
+
+    async def _send_release(self, name: str, token: str, timeout_s: float) -> None:
+        """Send a release. If a response was lost and the retry gets `lock-lost`, the first request succeeded."""
         request = Request("DELETE", _path(name), {}, {"KV-Lock-Token": token}, may_repeat=True, done_if=LockLost)
         with suppress(AlreadyApplied):
             granted = await self._nodes.send(request, timeout_s)
@@ -122,44 +115,36 @@ class HttpLocks:
         known = {"name": name, "ttl": ttl_s}
         assert tokens is not None
         try:
-            granted = await self._nodes.send(request, timeout_s)
-            lease = responses.decode_response(
-                granted, lambda granted: convert({**granted.json(), **known}, LockLease), is_read=False
-            )
+            with advising(ACQUIRE_UNKNOWN):
+                granted = await self._nodes.send(request, timeout_s)
+                lease = responses.decode_response(
+                    granted, lambda granted: convert({**granted.json(), **known}, LockLease), is_read=False
+                )
             tokens = {token: response for token, response in tokens.items() if response is not granted}
             return lease
         finally:
             for token, response in tokens.items():
-                if response is None:
-                    self._maybe_in_flight.add(token)
-                self._release_later(name, token, ttl_s)
+                self._release_later(name, token, may_be_in_flight=response is None)
 
-    def _release_later(self, name: str, token: str, ttl_s: float) -> None:
-        with suppress(RuntimeError):  # No loop is running if the garbage collector closes an abandoned call.
-            loop = asyncio.get_running_loop()
-            self._orphans[name, token] = loop.time() + ttl_s
-            if self._releasing is None or self._releasing.done():
-                self._releasing = loop.create_task(self._release_orphans(), name="release orphaned lock tokens")
+    def _release_later(self, name: str, token: str, *, may_be_in_flight: bool) -> None:
+        """Release an orphaned lock token in the background.
 
-    async def _release_orphans(self) -> None:
-        now_s = asyncio.get_running_loop().time
-        with suppress(RuntimeError):  # The client was closed.
-            while self._orphans:
-                orphan = next(iter(self._orphans))
-                name, token = orphan
-                expires_s = self._orphans.pop(orphan)
-                may_be_overtaken = token in self._maybe_in_flight
-                self._maybe_in_flight.discard(token)
-                if now_s() < expires_s and (
-                    not await self._try_release(name, token, RELEASE_TIMEOUT_S) or may_be_overtaken
-                ):
-                    self._orphans[orphan] = expires_s
-                    await asyncio.sleep(RETRY_S)
+        An acquire request that was combined with other calls into one HTTP request cannot be aborted, so a release may
+        overtake it. A token that `may_be_in_flight` is therefore released twice.
+        """
+        releases_left = 2 if may_be_in_flight else 1
+
+        async def release() -> bool:
+            nonlocal releases_left
+            releases_left -= await self._try_release(name, token, RELEASE_TIMEOUT_S)
+            return not releases_left
+
+        self._orphans.add(release)
 
     async def _try_release(self, name: str, token: str, timeout_s: float) -> bool:
         """Release a lock that may have been granted to this lock token. Return False if the release needs a retry."""
         try:
-            await self.release(name, token, timeout_s)
+            await self._send_release(name, token, timeout_s)
         except KvstoreError as error:
             return isinstance(error, LockLost) or (error.status is not None and not isinstance(error, TEMPORARY_ERRORS))
         return True

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api.addresses import parse_endpoints
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.paths import BATCH, COUNT, HELD_LOCKS, LISTING
+from kvstore.api.paths import BATCH, COUNT, HELD_LOCKS, LISTING, is_generated_key
 from kvstore.backends.cluster.encoding import responses, sessions
 from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_idempotency_key
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
@@ -218,16 +218,22 @@ class HttpStore:
         The request is retried only if it has an idempotency key. Otherwise a delayed attempt could delete keys that
         were written after the call returned.
 
-        The node decides where the page ends, unless the caller has given an idempotency key. A repeated call must then
-        send the same requests, even if the first call was made by an older client.
+        The node decides where the page ends, unless the caller has chosen an idempotency key. A repeated call must send
+        the same requests as the first call, even if the first call was made by an older client.
         """
-        limit = None if options.idempotency_key is None else LIST_LIMIT_MAX
-        query = query_of(options, prefix=prefix or None, all=None if prefix else "true", after=after, limit=limit)
-        return await self._send_non_atomic(
-            Request("DELETE", LISTING, query, is_open_ended=limit is None),
-            options,
-            partial(responses.page_count_of, "deleted"),
-        )
+
+        async def send(limit: int | None) -> PageCount:
+            query = query_of(options, prefix=prefix or None, all=None if prefix else "true", after=after, limit=limit)
+            request = Request("DELETE", LISTING, query, is_open_ended=limit is None)
+            return await self._send_non_atomic(request, options, partial(responses.page_count_of, "deleted"))
+
+        if options.idempotency_key is None or is_generated_key(options.idempotency_key):
+            try:
+                return await send(None)
+            except BadRequest as error:  # Older clients also send a limit with a generated key.
+                if error.code != "idempotency-key-reused" or options.idempotency_key is None:
+                    raise
+        return await send(LIST_LIMIT_MAX)
 
     async def page(
         self,

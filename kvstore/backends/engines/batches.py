@@ -107,10 +107,12 @@ class EngineBatch:
         except TooLarge:  # The engine is configured with lower limits than usual, so the caller splits the chunk.
             raise
         except KvstoreError as error:
-            if isinstance(error, OutcomeUnknown):
-                error.fields = {"idempotency_key": self._idempotency_key}
-            self._failures.append(error)
-            return [error] * len(chunk)
+            failure = error
+            if isinstance(error, OutcomeUnknown):  # The caller needs the key of the batch, not that of this commit.
+                failure = self._call.unknown_outcome_error(self._idempotency_key)
+                failure.__cause__ = error
+            self._failures.append(failure)
+            return [failure] * len(chunk)
         self._has_response = True
         return results
 

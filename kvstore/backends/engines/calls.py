@@ -145,12 +145,20 @@ class EngineCall:
         except KvstoreError as error:
             if not self.is_outcome_unknown:
                 raise
-            advice = "Retry with the same idempotency key" if idempotency_key else "Read the data before you retry"
-            detail = (
-                f"Outcome unknown: {self.name} did not confirm the write in time, so the write may or may not have "
-                f"been applied. {advice}."
+            raise self.unknown_outcome_error(idempotency_key) from error
+
+    def unknown_outcome_error(self, idempotency_key: str | None) -> OutcomeUnknown:
+        """Return the error for a write that the engine has not confirmed. It tells the caller how to find out more."""
+        advice = "Read the data before you retry."
+        if idempotency_key:
+            advice = (
+                f"To find out, repeat the same request within ten minutes with the idempotency key {idempotency_key}"
             )
-            raise OutcomeUnknown(detail, idempotency_key=idempotency_key) from error
+        detail = (
+            f"Outcome unknown: {self.name} did not confirm the write in time, so the write may or may not have been "
+            f"applied. {advice}"
+        )
+        return OutcomeUnknown(detail, idempotency_key=idempotency_key)
 
     def receipt(self, level: Level) -> Receipt:
         """Build the Receipt for a result, which reports the consistency level and how many replicas had to respond."""

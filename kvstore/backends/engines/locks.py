@@ -144,15 +144,18 @@ class EngineLockWaiter:
             raise outcome
         return outcome
 
-    async def cancel(self) -> None:
-        """Withdraw a lock request by revoking its leases.
+    async def cancel(self) -> bool:
+        """Withdraw a lock request by revoking its leases. Return False if the engine is unavailable.
 
         This deletes the request's key from the lock's holders or queue, and makes its commits that are still in flight
         fail.
         """
         self._call.reset_deadline()
-        with suppress(KvstoreError):  # A lease that cannot be revoked expires by itself.
+        try:
             await map_concurrently(lambda lease: self._call.retry(self._engine.revoke, lease), self._leases)
+        except KvstoreError as error:
+            return not isinstance(error, RETRYABLE_ERRORS)
+        return True
 
     @property
     def _remaining_s(self) -> float:

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from copy import copy
+from functools import partial
 from itertools import zip_longest
 from typing import Any
 from weakref import WeakValueDictionary
@@ -18,6 +19,7 @@ from kvstore.api import validation
 from kvstore.api.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
 from kvstore.backends import local_ops
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.engines import layout, locks, watch
@@ -35,14 +37,25 @@ from kvstore.backends.events import EventBatch
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
-from kvstore.backends.store import PLAIN_LISTING, BatchResults, CallOptions, ListOptions, PageCount
+from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
+from kvstore.backends.store import PLAIN_LISTING, TEMPORARY_ERRORS, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
-from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, TooLarge, Unsupported
+from kvstore.errors import (
+    BadRequest,
+    KvstoreError,
+    LockHeld,
+    NoNodeReachable,
+    NotAllowed,
+    OutcomeUnknown,
+    TooLarge,
+    Unavailable,
+    Unsupported,
+)
 
 REVISION_MAX = 1 << 48
 """A number higher than any revision that an engine such as etcd will ever reach.
@@ -89,6 +102,7 @@ class EngineStore(LocalStore):
         self._engine = self._engine_factory(self._address)
         self._leases = LeaseCache()
         self._layout_version = LayoutVersion()
+        self._orphans = OrphanedLocks()
         self._loop = asyncio.get_running_loop()
         self._key_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._was_reached = False
@@ -99,6 +113,7 @@ class EngineStore(LocalStore):
         if self._engine is None or self._loop is not asyncio.get_running_loop():
             return
         await super().close()
+        await self._orphans.close()
         await self._engine.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
@@ -218,6 +233,12 @@ class EngineStore(LocalStore):
             if record is None or not record.has_caller_key or (found := await call.read_cell(record.key)) is None:
                 raise
             return with_commit_version(found.revision, record.results(found))
+        except (Unavailable, NoNodeReachable, NotAllowed) as error:
+            if not is_generated_key(options.idempotency_key):
+                raise
+            raise call.unknown_outcome_error(
+                options.idempotency_key
+            ) from error  # The first call may have been applied.
 
     async def _current_revision(self, options: CallOptions) -> int:
         call = self._call(options.timeout_s, is_read=True)
@@ -244,7 +265,9 @@ class EngineStore(LocalStore):
                 case edits.GetAction() | edits.SetAction(returns_old=True):
                     # The results contain values. Store a second copy of a value only if the caller gave a key.
                     return IdempotencyRecord()
-        return IdempotencyRecord(secrets.token_hex(16), _fingerprints(operations), is_generated=True)
+        return IdempotencyRecord(
+            GENERATED_KEY_PREFIX + secrets.token_hex(16), _fingerprints(operations), is_generated=True
+        )
 
     async def _store_record(self, call: EngineCall, record: IdempotencyRecord, results: list[Any]) -> list[Any]:
         """Commit an idempotency record by itself unless it already exists, and return the results that it holds."""
@@ -272,14 +295,19 @@ class EngineStore(LocalStore):
     async def _acquire(self, name: str, request: LockRequest, wait_s: float, timeout_s: float | None) -> LockGrant:
         waiter = locks.EngineLockWaiter(self._call(timeout_s), name, request, wait_s, was_reached=self._was_reached)
         try:
-            return await waiter.acquire()
+            with advising(ACQUIRE_UNKNOWN):
+                return await waiter.acquire()
         except BaseException as error:
-            cleanup = self._start_cleanup(waiter.cancel())
+            cleanup = self._start_cleanup(self._withdraw(waiter))
             if isinstance(error, LockHeld):
                 await asyncio.wait([cleanup])
             raise
         finally:
             self._was_reached |= waiter.was_reached
+
+    async def _withdraw(self, waiter: locks.EngineLockWaiter) -> None:
+        if not await waiter.cancel():
+            self._orphans.add(waiter.cancel, has_failed=True)
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Restart the lease of a held lock. Raise LockLost if the caller's lock token no longer holds it."""
@@ -288,7 +316,25 @@ class EngineStore(LocalStore):
             raise lock_lost_error()
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Release a held lock by revoking its lease. Raise LockLost if the caller's lock token no longer holds it."""
+        """Release a held lock by revoking its lease. Raise LockLost if the caller's lock token no longer holds it.
+
+        After a temporary error, keep trying in the background.
+        """
+        try:
+            with advising(RELEASE_UNKNOWN):
+                await self._release(name, token, timeout_s)
+        except TEMPORARY_ERRORS:
+            self._orphans.add(partial(self._try_release, name, token), has_failed=True)
+            raise
+
+    async def _try_release(self, name: str, token: str) -> bool:
+        try:
+            await self._release(name, token, None)
+        except KvstoreError as error:
+            return not isinstance(error, TEMPORARY_ERRORS)
+        return True
+
+    async def _release(self, name: str, token: str, timeout_s: float | None) -> None:
         call = self._call(timeout_s)
         lease = await _holder_lease(call, name, token)
         call.is_outcome_unknown = True  # Any revoke request that fails from here on may still have been applied.

@@ -221,7 +221,7 @@ class AsyncPrefixes(ClientBase):
             BadRequest: `prefix` is empty, and `all` is not True.
             NotApplied: The request was rejected or the store was unavailable, and no key was deleted.
             OutcomeUnknown: Some keys may have been deleted, and others may remain. To delete the remaining keys, call
-                `delete_prefix()` again, with a new `idempotency_key` if you passed one.
+                `delete_prefix()` again with the error's `idempotency_key`. If that is None, use a new key or no key.
         """
         prefix = to_text("prefix", prefix)
         options = self._call_options(consistency, timeout, idempotency_key, w=w)

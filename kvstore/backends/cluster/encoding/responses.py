@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 
 from kvstore import errors
 from kvstore.api.durations import parse_duration
+from kvstore.api.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
 from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -40,6 +41,8 @@ Result = TypeVar("Result")
 ResponseDecoder = Callable[[NodeResponse], Result]
 """A function that converts a successful response to a result."""
 
+NOT_FOUND = 404
+_MAY_BE_APPLIED = "The write may or may not have been applied. Read the data before you retry."
 _RECEIPT_FIELD = re.compile(r'([a-z]+)=(?:"([^"]*)"|([^,\s]+))')
 
 
@@ -113,8 +116,7 @@ def decode_response(response: NodeResponse, decoder: ResponseDecoder[Result], *,
             raise ReadFailed(
                 f"{summary}. The read failed, and can safely be retried.", status=response.status
             ) from error
-        detail = f"{summary}. The write may or may not have been applied. Read the data before you retry."
-        raise OutcomeUnknown(detail, status=response.status) from error
+        raise OutcomeUnknown(f"{summary}. {_MAY_BE_APPLIED}", status=response.status) from error
 
 
 def describe_foreign_response(response: NodeResponse) -> str:
@@ -220,20 +222,21 @@ _ERROR_CLASS_BY_STATUS: dict[int, type[KvstoreError]] = {
     503: errors.Unavailable,
     507: errors.DiskFull,
 }
-"""The error classes for responses without a known error code, such as the responses of a proxy."""
+"""The error classes for responses without a known error code, such as a proxy's response to a read."""
 _STANDARD_FIELDS = frozenset({"type", "title", "detail", "code", "status", "receipt"})
 """The fields of a JSON error response that are redundant, and so are not copied to the exception's `fields`."""
 
 
 def problem_fields_of(response: NodeResponse) -> Mapping[str, Any]:
-    """Return the JSON fields of an error response. If the response is not from a node, return only an explanatory
-    `detail`.
-    """
+    """Return the JSON fields of an error response. If it is not a node's error, the fields have no `code`."""
+    fields: dict[str, Any] = {"detail": f"{describe_foreign_response(response)}{port_hint(response.endpoint)}."}
     with suppress(ValueError):
-        fields = response.json()
-        if isinstance(fields, dict) and ("code" in fields or "reasons" in fields):  # /readyz has `reasons`.
-            return fields
-    return {"detail": f"{describe_foreign_response(response)}{port_hint(response.endpoint)}."}
+        document = response.json()
+        if is_node_error(document):
+            fields = document
+        elif isinstance(document, dict) and "reasons" in document:  # /readyz has `reasons`.
+            fields = {"reasons": document["reasons"]}
+    return fields
 
 
 def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str, str], is_read: bool) -> KvstoreError:
@@ -251,7 +254,22 @@ def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str
     if "KV-Deleted" in headers:
         extra["version"] = headers["KV-Deleted"]
     error_class = _error_class(status, code, str(fields.get("outcome", "")), is_read)
-    return error_class(detail, code=code, status=status, receipt=receipt_of(headers), **extra)
+    error = error_class(detail, code=code, status=status, receipt=receipt_of(headers), **extra)
+    # The retry policy decides about 404, because it knows whether the address has ever led to a node.
+    if is_foreign(error) and not is_read and status not in REJECTED_BEFORE_FORWARDING and status != NOT_FOUND:
+        return unconfirmed_write_error(error)
+    return error
+
+
+def is_foreign(error: KvstoreError) -> bool:
+    """Return True if the error stands for an error response that no node wrote."""
+    return error.code == f"status-{error.status}"
+
+
+def unconfirmed_write_error(foreign: KvstoreError) -> OutcomeUnknown:
+    """Return the error for a write that a proxy may have forwarded before it responded with its own error."""
+    detail = f"Outcome unknown: {foreign.detail[:1].lower()}{foreign.detail[1:]} {_MAY_BE_APPLIED}"
+    return OutcomeUnknown(detail, code=foreign.code, status=foreign.status, **foreign.fields)
 
 
 def _error_class(status: int, code: str, outcome: str, is_read: bool) -> type[KvstoreError]:

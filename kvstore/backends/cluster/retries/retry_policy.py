@@ -1,10 +1,10 @@
 """Decides whether and when a failed request is retried, and which error its caller gets. The module does no I/O.
 
-- If the node was not reached, or responded with 429, 503 or 507, the request was not applied. The request goes to
-  another node, or to the same node after its Retry-After or a back-off delay.
-- If the response was lost, or was 500 or 504, a read is retried. So is a write that is harmless if it is applied twice:
-  a lock request, a vote, or a write that is conditional on one version. Any other write without an idempotency key ends
-  with OutcomeUnknown, and is never sent again.
+- If the node was not reached, or the node itself responded with 429, 503 or 507, the request was not applied. The
+  request goes to another node, or to the same node after its Retry-After or a back-off delay.
+- If the response was lost, was 500 or 504, or was a proxy's report of a failure, a read is retried. So is a write that
+  is harmless if it is applied twice: a lock request, a vote, or a write that is conditional on one version. Any other
+  write without an idempotency key ends with OutcomeUnknown, and is never sent again.
 - Any other error is passed to the caller.
 
 A write with an idempotency key is applied once however often it is sent, so it is retried too. If an attempt may have
@@ -18,6 +18,7 @@ import math
 from kvstore.api import request_ids
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import APPEND, BATCH, GENERATED_KEY_PREFIX, LISTING, TXN
+from kvstore.backends.cluster.encoding.responses import NOT_FOUND, is_foreign, unconfirmed_write_error
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.store import TIMEOUT_S
@@ -80,6 +81,8 @@ class RetryPolicy:
         self.error: KvstoreError | None = None
         self._last_response: KvstoreError | None = None
         """The last error response of a node. It explains more than a later attempt that the deadline cut off."""
+        self._was_reached = pool.was_reached
+        """Whether an earlier request has found a node at the client's endpoints."""
         key = request.idempotency_key
         self.key = key
         """The idempotency key of the current attempt. After a lost response, the key no longer changes."""
@@ -128,6 +131,8 @@ class RetryPolicy:
         `is_replay` means that the error is the stored response to an earlier attempt, which every node would repeat.
         """
         request = self._request
+        if error.status == NOT_FOUND and is_foreign(error):
+            error = self._interpret_foreign_404(error)
         if error.status is not None:
             self._last_response = error
         may_retry = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
@@ -147,7 +152,8 @@ class RetryPolicy:
         elif not may_retry:
             if self.may_be_applied and request.done_if is not None and isinstance(error, request.done_if):
                 raise AlreadyApplied from error
-            if self.may_be_applied and isinstance(error, (NotAllowed, request.unknown_if or ())):
+            is_rejection = isinstance(error, NotApplied) and is_foreign(error)
+            if self.may_be_applied and (is_rejection or isinstance(error, (NotAllowed, request.unknown_if or ()))):
                 detail = (
                     "Outcome unknown: a response was lost, so the write may or may not have been applied. "
                     f"The retry failed with: {error}"
@@ -162,6 +168,16 @@ class RetryPolicy:
         pause_s = max(pause_s, error.fields.get("retry_after", 0.0))
         skip_endpoint = not (self._pool.retry or self._is_in_doubt) or "is_lasting" in error.fields
         self.not_before_s[endpoint] = math.inf if skip_endpoint else self._now_s() + pause_s
+
+    def _interpret_foreign_404(self, error: KvstoreError) -> KvstoreError:
+        """Return the error for a 404 that no node wrote.
+
+        If the endpoints have never led to a node, the address is wrong. Otherwise a proxy has sent the 404, possibly
+        after it forwarded the request.
+        """
+        has_clock_of_node = (self.key or "").startswith(request_ids.PREFIX)
+        self._pool.was_reached = self._was_reached or has_clock_of_node
+        return unconfirmed_write_error(error) if self._pool.was_reached and not self._request.is_read else error
 
     def final_error(self) -> KvstoreError:
         """Return the error for a request that has run out of time or of nodes to try."""
@@ -196,7 +212,8 @@ class RetryPolicy:
     def _unknown_outcome_error(self, last: KvstoreError) -> OutcomeUnknown:
         reasons = [self._describe_endpoints()] if last.status is None else []
         if (response := self._last_response) is not None:
-            reasons.append(f"last response: {response.status} {response.code}")
+            origin = "from a proxy or a server that is not a kvstore node" if is_foreign(response) else response.code
+            reasons.append(f"last response: {response.status} {origin}")
         reason = "; ".join(reasons)
         is_request_id = (self.key or "").startswith(request_ids.PREFIX)
         when = "immediately (later writes to the key can erase its result)" if is_request_id else "within ten minutes"

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
 from kvstore.api.idempotency.fingerprints import VERSION
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.http.backend import ClusterView
@@ -91,7 +92,7 @@ def problem_document(problem: Problem, default_outcome: Outcome, request_id: str
     """Return the JSON fields of an error response (RFC 9457). `default_outcome` is used if the error has no outcome."""
     status, title = CODES[problem.code]
     return {
-        "type": f"urn:kvstore:{problem.code}",
+        "type": PROBLEM_TYPE_PREFIX + problem.code,
         "title": title,
         "status": problem.status or status,
         "detail": problem.detail,

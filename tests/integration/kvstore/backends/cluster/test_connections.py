@@ -316,7 +316,8 @@ async def test_request_for_one_endpoint_is_sent_to_no_other(unreachable_url: str
 
 async def test_retry_shortens_the_ttl_by_the_elapsed_time() -> None:
     async with raw_node(http_response(503, "{}"), OK) as node, Nodes([node.url]) as client:
-        retry_later = http_response(503, "{}").replace(b"KV-Receipt: n=3", b"Retry-After: 1")
+        overloaded = '{"type": "urn:kvstore:overloaded", "code": "overloaded"}'
+        retry_later = http_response(503, overloaded).replace(b"KV-Receipt: n=3", b"Retry-After: 1")
         node.script[0] = retry_later
         await client.send(Request("PUT", "/v1/kv/k", ttl_s=30, is_timed=False), 10)
         ttls = [float(line.split("ttl=")[1].split("ms")[0].split("s")[0]) for line in node.requests]

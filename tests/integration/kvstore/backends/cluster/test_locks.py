@@ -81,6 +81,22 @@ async def test_token_of_a_cancelled_acquire_is_released_when_the_cluster_is_avai
     }
 
 
+@pytest.mark.usefixtures("short_release_timeout")
+async def test_token_of_an_unknown_acquire_is_released_after_an_outage_longer_than_its_lease():
+    node = ScriptedNode(UNKNOWN, lambda request: RELEASED if request.received_at > outage_end else UNAVAILABLE)
+    outage_end = math.inf
+    async with serve_nodes(node) as urls, kvstore.connect(urls, idempotent=False) as client:
+        with pytest.raises(kvstore.OutcomeUnknown, match="keeps trying to release"):
+            await client.lock("l", ttl=1, wait=0).acquire()
+        outage_end = asyncio.get_running_loop().time() + 1.3
+
+        async def is_released():
+            return node.requests[-1].received_at > outage_end
+
+        await until(is_released, "a release after the outage")
+    assert node.requests[-1].headers["KV-Lock-Token"] == node.requests[0].headers["KV-New-Token"]
+
+
 async def test_ctrl_c_during_a_release_does_not_abort_the_release():
     node = ScriptedNode(LONG_GRANT, *[UNAVAILABLE] * 3, RELEASED)
     async with serve_nodes(node) as urls:

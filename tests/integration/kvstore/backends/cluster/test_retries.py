@@ -46,10 +46,11 @@ AMBIGUOUS_FAILURES: list[Action] = [
     UNKNOWN,
     Respond(500),
     Respond(502),
+    Respond(503),
     StaySilent(),
 ]
 """Failures after which the client cannot know whether a write was applied."""
-TEMPORARY_REJECTIONS = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "disk-full"), Respond(503), Respond(429)]
+TEMPORARY_REJECTIONS = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "disk-full")]
 
 
 @pytest.mark.parametrize("write", WRITES)
@@ -100,7 +101,7 @@ async def test_write_has_an_unknown_outcome_if_the_server_is_not_a_kvstore_node(
         assert len(node.requests) == 1
     assert caught.value.status == 200
     assert node.url in caught.value.detail
-    assert "Read the data before you retry" in caught.value.detail
+    assert ("keeps trying to release" if write == "lock" else "Read the data before you retry") in caught.value.detail
 
 
 @pytest.mark.parametrize("read", READS)
@@ -210,7 +211,7 @@ async def test_retry_after_beyond_the_deadline_fails_immediately() -> None:
 
 @pytest.mark.parametrize(
     "action",
-    [*TEMPORARY_REJECTIONS, Disconnect(), Respond(500), Respond(502), problem(504, "timeout", "none")],
+    [*TEMPORARY_REJECTIONS, Disconnect(), *map(Respond, (429, 500, 502, 503)), problem(504, "timeout", "none")],
     ids=case_id,
 )
 async def test_failed_read_is_retried_on_the_next_node(action: Action) -> None:

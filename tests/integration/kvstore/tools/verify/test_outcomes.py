@@ -38,7 +38,9 @@ def json_response(status: int, document: object, **headers: str) -> Responder:
 def problem(status: int, code: str, outcome: str | None, **fields: object) -> Responder:
     """Return a responder that sends problem details. If `outcome` is None, the field is omitted, as by a proxy."""
     document = {"code": code, "status": status, "detail": "x", **fields}
-    return json_response(status, document if outcome is None else {**document, "outcome": outcome})
+    return json_response(
+        status, document if outcome is None else {**document, "type": f"urn:kvstore:{code}", "outcome": outcome}
+    )
 
 
 async def disconnect(writer: asyncio.StreamWriter) -> None:
