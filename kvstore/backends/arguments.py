@@ -186,7 +186,7 @@ def to_json_value(value: object) -> Any:
         with suppress(TypeError):
             return orjson.loads(orjson.dumps(value))
         # msgspec also encodes numbers above 64 bits, keys that are not text, sets, bytes, decimals and named tuples.
-        return msgspec.json.decode(msgspec.json.encode(value))
+        return msgspec.json.decode(msgspec.json.encode(value, enc_hook=_to_base_type))
     except TypeError as error:
         raise TypeError(
             f"The value of a vote must be serializable as JSON (str, numbers, bool, None, list, dict): {error}"
@@ -214,7 +214,23 @@ def _to_base_type(item: object) -> object:
         return int(item) if isinstance(item, int) else float(item)
     if isinstance(item, Mapping):
         return dict(item)
+    # The base is found by its name, because freezegun replaces the classes of `datetime` with its own subclasses.
+    for base in type(item).__mro__:
+        if convert := _TO_BASE_TYPE.get(f"{base.__module__}.{base.__name__}"):
+            if base.__module__ == "datetime" and item != item:  # noqa: PLR0124 - pandas' NaT is a datetime
+                break
+            return convert(base, item)
     raise TypeError(f"objects of type {type(item).__name__} are not supported.")
+
+
+_TO_BASE_TYPE: dict[str, Callable[[Any, Any], object]] = {
+    "datetime.datetime": lambda base, item: base.combine(item, base.timetz(item)),
+    "datetime.date": lambda base, item: base(item.year, item.month, item.day),
+    "datetime.time": lambda base, item: base(item.hour, item.minute, item.second, item.microsecond, item.tzinfo),
+    "datetime.timedelta": lambda base, item: base.__add__(base(), item),
+    "decimal.Decimal": lambda base, item: base(item),
+    "builtins.bytes": lambda base, item: base(memoryview(item)),
+}
 
 
 def to_condition(if_match: MaybeVersioned | str | UnsetType, create: bool = False) -> str | UnsetType | None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import date, timedelta
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
 from types import MappingProxyType
 from unittest.mock import AsyncMock
 
@@ -50,6 +51,21 @@ def test_subclasses_of_the_types_of_json_are_stored(db: Client, key: str) -> Non
     assert db.get_json(key) == ["a", 1, 1.5, {"b": None}, [2]]
     with pytest.raises(ValueError, match="not JSON compliant"):
         db.put_json(key, real("nan"))
+
+
+def test_subclasses_of_dates_and_decimals_are_stored_like_their_bases(db: Client, key: str) -> None:
+    arguments = {
+        datetime: (2030, 1, 31, 12, 0, 0, 5, UTC),
+        date: (2030, 1, 31),
+        time: (12, 30),
+        timedelta: (1, 2),
+        Decimal: ("1.50",),
+        bytes: (b"a",),
+    }
+    items = [type("Subclass", (base,), {})(*given) for base, given in arguments.items()]
+    db.put_json(key, [*items, {items[1]: None}])
+    expected = ["2030-01-31T12:00:00.000005Z", "2030-01-31", "12:30:00", "P1DT2S", "1.50", "YQ==", {"2030-01-31": None}]
+    assert db.get_json(key) == expected
 
 
 def test_data_that_is_not_json_is_rejected_in_both_directions(db: Client, key: str) -> None:
