@@ -30,11 +30,14 @@ _NAME_FIRST = frozenset("abcdefghijklmnopqrstuvwxyz0123456789")
 _NAME_REST = _NAME_FIRST | frozenset(".-")
 _HOST = _NAME_REST | frozenset("_")
 
-_ENDPOINT_SEPARATOR = re.compile(r"[,\s]+")
+_ENDPOINT_SEPARATOR = re.compile(r"[,\s]+|;(?=[\"']?https?://)", re.IGNORECASE)
+_IPV6_START = re.compile(r"\[[^][\s,;/]*:[^][\s,;/]*:[^][\s,;/]*]")
+_OWN_SCHEME = re.compile(r"kvstore(s|\+[a-z][a-z+]*)?://|kvstore\+(?=file:)", re.IGNORECASE)
+_PATH = re.compile(r"(/(?!/)|~|\.\.?[/\\]|\\|[a-z]:[/\\](?!/))[^@?#]*|[^:@?#,;]+[/\\][^:@?#,;/]+", re.IGNORECASE)
 _QUOTES_AND_BOM = "\"'\ufeff"
 """Characters that a settings file can leave around a value: quotes and the byte order mark."""
 _PADDING = " \t\r\n\"'\ufeff"
-_FILE = re.compile(r"file:(?!\d+(,|$))", re.IGNORECASE)  # "file:7001" is a host named file, with a port.
+_FILE = re.compile(r"file:(?!\d+(,|;|$))", re.IGNORECASE)  # "file:7001" is a host named file, with a port.
 _ENGINE = re.compile(r"(?!https?:)[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 
 
@@ -149,24 +152,72 @@ def parse_file_address(address: str | Iterable[str]) -> str:
     return os.path.expanduser(path)
 
 
-def as_address_list(address: str | Iterable[str]) -> list[str]:
-    """Return one address, or an iterable of addresses, as a list."""
-    return list(address) if isinstance(address, Iterable) and not isinstance(address, str | bytes) else [address]
+def as_address_list(address: str | os.PathLike[str] | Iterable[str]) -> list[str]:
+    """Return one address, or an iterable of addresses, as a list in the spelling that the parsers expect.
+
+    A `Path` becomes `file:PATH`, a list in brackets loses its brackets, and a `kvstore://` URI loses that scheme.
+    """
+    if isinstance(address, Iterable) and not isinstance(address, str | bytes):
+        return [_respelled(item) for item in address]
+    return [_respelled(address)]
+
+
+def _respelled(address: str | os.PathLike[str]) -> str:
+    if isinstance(address, os.PathLike):
+        return f"file:{os.fspath(address)}"
+    if not isinstance(address, str):
+        return address  # parse_endpoints() reports the wrong type.
+    text = address.strip(_PADDING)
+    if text.startswith("[") and text.endswith("]") and not _IPV6_START.match(text):
+        return _respelled(text[1:-1])
+    if not (scheme := _OWN_SCHEME.match(text)):
+        return address
+    if not scheme[0].endswith("/"):
+        return text[scheme.end() :]
+    # Each host may repeat the scheme.
+    hosts = re.sub(re.escape(scheme[0]), ",", text[scheme.end() :], flags=re.IGNORECASE)
+    match (scheme[1] or "").lower().removeprefix("+"):
+        case "":
+            return f"file://{hosts}" if hosts.startswith("/") else hosts
+        case "s" | "https" | "http" as transport:
+            prefix = "http://" if transport == "http" else "https://"
+            return ",".join(host if "://" in host else prefix + host for host in split_addresses(hosts))
+        case other:
+            return f"{other}://{hosts}"
+
+
+def split_addresses(text: str) -> list[str]:
+    """Split a list of addresses at commas, white space and semicolons. A semicolon in a password does not split it."""
+    addresses = []
+    for part in _ENDPOINT_SEPARATOR.split(text):
+        user, at, hosts = part.rpartition("@")
+        first, *others = hosts.split(";")
+        addresses += [each.strip(_QUOTES_AND_BOM) for each in (user + at + first, *others)]
+    return [address for address in addresses if address]
+
+
+def is_bare_path(text: str) -> bool:
+    """Return whether text is a file's path without `file:`. `app.db` counts as a host if no such file exists."""
+    if re.fullmatch(r"[\w.-]+\.(db|sqlite3?)", text):
+        return not text.endswith(".db") or os.path.isfile(text)
+    return _PATH.fullmatch(text) is not None
 
 
 def parse_endpoints(addresses: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
     """Parse the addresses of a cluster's nodes, and return them as `SCHEME://HOST:PORT` without duplicates.
 
-    `addresses` is one string or several, and each string may list addresses separated by commas or spaces. `scheme` is
-    the default for an address without one. Raise InvalidEndpoint if an address is invalid or none is given, and
-    TypeError if an address is not a string.
+    `addresses` is one string or several, and each string may list several addresses. `scheme` is the default for an
+    address without one. Raise InvalidEndpoint if an address is invalid or none is given, and TypeError if an address
+    is not a string.
     """
     found: dict[str, None] = {}
     for text in as_address_list(addresses):
         if not isinstance(text, str):
             raise TypeError(f"An address must be a str, such as 'http://127.0.0.1:7001', not {type(text).__name__}.")
-        parts = (part.strip(_QUOTES_AND_BOM) for part in _ENDPOINT_SEPARATOR.split(text))
-        found |= dict.fromkeys(_parse_endpoint(part, scheme) for part in parts if part)
+        if is_bare_path(path := text.strip(_PADDING)):
+            problem = f"Invalid address {path!r}: a node is HOST:PORT without a path, and a local file is file:PATH"
+            raise InvalidEndpoint(problem, f"file:{path}")
+        found |= dict.fromkeys(_parse_endpoint(part, scheme) for part in split_addresses(text))
     if not found:
         raise InvalidEndpoint("No address was given. Specify at least one HOST:PORT", "http://127.0.0.1:7001")
     return tuple(found)
@@ -253,7 +304,7 @@ def is_ip_address(name: str) -> bool:
 
 def parse_members(text: str) -> tuple[MemberAddress, ...]:
     """Parse a member list such as `n1=HOST:PORT,n2=HOST:PORT@zone`. Names and addresses must be unique."""
-    members = tuple(_parse_member(part.strip()) for part in text.split(","))
+    members = tuple(_parse_member(part.strip()) for part in re.split("[,;]", text.removesuffix(";")))
     for field, values in (("name", [m.name for m in members]), ("address", [str(m.peer) for m in members])):
         for duplicate in sorted({value for value in values if values.count(value) > 1}):
             raise ValueError(

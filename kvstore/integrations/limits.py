@@ -22,7 +22,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 import kvstore
-from kvstore.api.addresses import parse_endpoints
+from kvstore.api.addresses import is_bare_path
 from kvstore.api.isolation import is_isolated_test_running
 from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
 from kvstore.integrations.connection import Connection
@@ -55,6 +55,8 @@ KEY_PREFIX_BYTES_MAX = 256
 """The longest `key_prefix`. Together with NAME_BYTES_MAX, it keeps every key below the store's limit of 1,024 bytes."""
 NAME_BYTES_MAX = 512
 """The longest name of a rate limit that appears in its key as it is. A longer name is replaced by its hash."""
+EXPIRES_IN_STEP_S = 0.1
+"""The store rounds the time until an expiry down to this step. Adding it keeps a reset time from being too early."""
 
 
 class _Queue:
@@ -179,7 +181,8 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         found = self._client.get(self._key(FIXED, name))
         now = _now()
         if found is not None and not found.value.startswith(b"{"):
-            return FixedWindow(msgspec.json.decode(found.value, type=int), now + (found.expires_in or 0.0))
+            left_s = 0.0 if found.expires_in is None else found.expires_in + EXPIRES_IN_STEP_S
+            return FixedWindow(msgspec.json.decode(found.value, type=int), now + left_s)
         window = _decode(found, FixedWindow)
         return window if now < window.end else FixedWindow(0, now)
 
@@ -315,7 +318,7 @@ def _checked_prefix(prefix: object) -> str:
     return prefix
 
 
-def _endpoints(uri: str) -> str | tuple[str, ...] | None:
+def _endpoints(uri: str) -> str | None:
     """Convert a storage URI to the address for `kvstore.connect()`. None stands for `KVSTORE_ENDPOINTS`."""
     scheme, _, rest = uri.strip().partition(":")
     scheme = scheme.lower().removeprefix("async+")
@@ -323,17 +326,13 @@ def _endpoints(uri: str) -> str | tuple[str, ...] | None:
         raise ValueError("the URI must start with kvstore://, kvstore+https://, kvstore+file: or kvstore+etcd://.")
     if "?" in rest:
         raise ValueError("the URI cannot have a query. Pass options such as the timeout as storage options.")
-    hosts = rest.removeprefix("//").replace(f"{scheme}://", "")  # Each host may repeat the scheme.
-    match scheme.removeprefix("kvstore"):
-        case "":
-            if not hosts.strip("/"):
-                return None
-            return f"file:{rest}" if hosts.startswith("/") else hosts
-        case "s" | "+https":
-            return parse_endpoints(hosts, "https")
-        case "+http":
-            return parse_endpoints(hosts, "http")
-        case "+file":
-            return f"file:{rest}"
-        case engine:
-            return f"{engine.removeprefix('+')}://{hosts}"
+    if scheme == "kvstore+file":
+        return f"file:{rest}"
+    if scheme == "kvstore" and not rest.strip("/"):
+        return None
+    if scheme == "kvstore" and rest.startswith("/") and not rest.startswith("//"):
+        return f"file:{rest}"
+    hosts = rest.removeprefix("//")
+    if is_bare_path(hosts) and not hosts.startswith("/"):
+        raise ValueError(f"the URI of a local file starts with kvstore+file:, such as kvstore+file:{hosts}.")
+    return f"{scheme}://{hosts}"

@@ -12,7 +12,7 @@ from typing import Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.api.addresses import backend_kind, parse_file_address
+from kvstore.api.addresses import as_address_list, backend_kind, parse_file_address
 from kvstore.backends.credentials import NO_CREDENTIALS, VARIABLES, Credentials
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
@@ -24,7 +24,7 @@ from kvstore.tools.backup.file import is_backup
 BACKUP_SUFFIXES = (".kvbackup", ".backup", ".kvb")
 """The file extensions that mark a path as a backup without the `backup:` prefix."""
 SAME_STORE_MESSAGE = "FROM and TO are the same store. Nothing was copied. Choose a different target."
-_SERVER_ADDRESS = re.compile(r"[\s\"']*([a-z][a-z0-9+.-]*://|[^/]*:\d+/?([,\s\"']|$))", re.IGNORECASE)
+_SERVER_ADDRESS = re.compile(r"[\s\"']*([a-z][a-z0-9+.-]*://|[^/]*:\d+/?([],;\s\"']|$))", re.IGNORECASE)
 """Matches text that starts with a URL scheme or with HOST:PORT, and is therefore not a path."""
 
 
@@ -90,7 +90,7 @@ def parse_location(role: str, text: str, credential_files: Mapping[str, str], *,
             return _local_location(role, parse_file_address(text), "file", must_exist)
         if re.match(r"backup:(?!\d+(,|$))", text):  # `backup:7001` is a host and a port.
             return _local_location(role, parse_file_address(text.replace("backup", "file", 1)), "backup", must_exist)
-        if not _SERVER_ADDRESS.match(text) or os.path.isfile(text):
+        if not _SERVER_ADDRESS.match(as_address_list(text)[0]) or os.path.isfile(text):
             return _local_location(role, os.path.expanduser(text), None, must_exist)
         location = CopyLocation(role, backend_kind(text), text, _credentials_for(role, credential_files))
         location.create_store()  # This validates the address.

@@ -64,7 +64,7 @@ def resolve_engine(texts: Sequence[str], credentials: Credentials) -> tuple[Call
         raise ValueError(f"Invalid address: it mixes {scheme}:// and {others[0]}://. List the members of one store.")
     transport = transport or credentials.scheme
     try:
-        urls = [*map(urlsplit, parse_endpoints(_SCHEME.sub("", text)))]
+        urls = [*map(urlsplit, parse_endpoints(_SCHEME.sub(",", text)))]
     except ValueError as error:
         raise ValueError(_invalid_address_message(scheme, text, error)) from None
     if transport == "https":

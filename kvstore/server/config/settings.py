@@ -18,7 +18,16 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from kvstore.api.addresses import HostPort, MemberAddress, parse_address, parse_host, parse_members, parse_name
+from kvstore.api.addresses import (
+    HostPort,
+    MemberAddress,
+    as_address_list,
+    parse_address,
+    parse_host,
+    parse_members,
+    parse_name,
+    split_addresses,
+)
 from kvstore.api.limits import PARTITIONS_MAX, VALUE_BYTES_CEILING
 from kvstore.api.text_files import read_token
 from kvstore.api.text_values import (
@@ -86,7 +95,9 @@ def _parse_hosts(text: str) -> tuple[str, ...]:
 
 
 def _parse_seeds(text: str) -> tuple[HostPort, ...]:
-    return tuple(parse_address(re.sub("^https?://|/+$", "", seed)) for seed in split_list(text)) if text else ()
+    return tuple(
+        parse_address(re.sub("^https?://|/+$", "", seed)) for seed in split_addresses(",".join(as_address_list(text)))
+    )
 
 
 def _parse_advertised(text: str) -> HostPort | None:

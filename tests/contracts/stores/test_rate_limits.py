@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import multiprocessing
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -116,6 +117,13 @@ def test_fixed_window_may_be_shorter_than_the_shortest_ttl(
     assert storage.get("user") == 0
     assert storage.incr("user", expiry) == 1
     assert storage.incr("new", expiry) == 1
+
+
+def test_reset_time_is_never_before_the_end_of_a_fixed_window(storage: adapter.KvstoreStorage) -> None:
+    for name in "abc":
+        earliest_end = time.time() + 600 - 0.001  # The store counts whole milliseconds.
+        storage.incr(name, 600)
+        assert earliest_end <= storage.get_expiry(name)
 
 
 def test_hits_leave_a_moving_window_one_by_one(storage: adapter.KvstoreStorage, clock: SimpleNamespace) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,6 +26,16 @@ VALID_ENDPOINTS = {
     '\ufeff"http://a:1,http://b:2"\r\n': ["http://a:1", "http://b:2"],
     "'a:1', 'b:2'": ["http://a:1", "http://b:2"],
     "https://me:s%40cret@Proxy/": ["https://me:s%40cret@proxy"],
+    "a:1;b:2; http://c:3;": ["http://a:1", "http://b:2", "http://c:3"],
+    "http://me:x;y@a:1;http://me:x;y@b:2;c:3": ["http://me:x;y@a:1", "http://me:x;y@b:2", "http://c:3"],
+    '["http://a:1", "b:2"]': ["http://a:1", "http://b:2"],
+    "[a:1,b:2]": ["http://a:1", "http://b:2"],
+    "[[::1]:1;[::2]]": ["http://[::1]:1", "http://[::2]"],
+    "[::1]:1,[::2]": ["http://[::1]:1", "http://[::2]"],
+    "kvstore://a:1;kvstore://b:2": ["http://a:1", "http://b:2"],
+    "kvstores://a:1,b:2": ["https://a:1", "https://b:2"],
+    "kvstore:7001": ["http://kvstore:7001"],
+    "service.db": ["http://service.db"],
 }
 INVALID_ENDPOINTS = {
     "": "No address was given",
@@ -57,6 +69,16 @@ def test_common_endpoint_spellings_are_normalized(text: str) -> None:
 def test_invalid_endpoint_is_rejected_with_the_expected_format(text: str) -> None:
     with pytest.raises(ValueError, match=INVALID_ENDPOINTS[text]):
         parse_endpoints(text)
+
+
+@pytest.mark.parametrize(
+    "path", ["/var/my app/a.db", "./a", "../a", "~/a.db", "data/a.db", r"C:\data\a.db", "a.sqlite3", "existing.db"]
+)
+def test_bare_path_is_rejected_with_its_address(path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("existing.db").touch()
+    with pytest.raises(ValueError, match=re.escape(f"such as file:{path}")):
+        parse_endpoints(path)
 
 
 def test_error_message_does_not_contain_the_password() -> None:

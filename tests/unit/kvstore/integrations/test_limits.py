@@ -30,6 +30,8 @@ from kvstore.integrations import rate_windows
         ("kvstore+file:///var/app.db", ("file:/var/app.db",)),
         ("kvstore:///var/app.db", ("file:/var/app.db",)),
         ("kvstore+etcd://app:secret@a,b:2", ("etcd://app:secret@a", "etcd://app:secret@b:2")),
+        ("kvstore+etcd://app:x@a;kvstore+etcd://app:x@b", ("etcd://app:x@a", "etcd://app:x@b")),
+        ("kvstores://a:1;b:2", ("https://a:1", "https://b:2")),
         ("kvstore+etcds://a", ("etcds://a",)),
     ],
 )
@@ -41,6 +43,7 @@ def test_uri_names_the_store(uri: str, members: tuple[str, ...]) -> None:
     ("uri", "options", "cause"),
     [
         ("kvstore://a:port", {}, "HOST:PORT"),
+        ("kvstore://data/app.db", {}, r"kvstore\+file:data/app.db"),
         ("kvstore+https://", {}, "No address"),
         ("kvstore+file:app.db?timeout=1", {}, "query"),
         ("kvstore+file:app.db", {"socket_timeout": 1}, "socket_timeout"),

@@ -317,7 +317,7 @@ def test_setting_parsers_raise_only_value_errors(text: str) -> None:
 def test_joining_node_needs_no_member_list_and_ignores_one() -> None:
     joining = VALID_FLAGS | {"name": "n4", "peer": "127.0.0.1:7104"}
     for flags in (joining, joining | {"members": None}):
-        config = load_config(flags, {"KVSTORE_JOIN": "127.0.0.1:7101, http://127.0.0.1:7002/"})
+        config = load_config(flags, {"KVSTORE_JOIN": "127.0.0.1:7101; http://127.0.0.1:7002/,"})
         assert config.join == (HostPort("127.0.0.1", 7101), HostPort("127.0.0.1", 7002))
         assert config.members == (MemberAddress("n4", "127.0.0.1", 7104),)
     assert "--peer-listen" in config_errors(name="n4", peer="0.0.0.0:7104", join="127.0.0.1:7101")[0]
