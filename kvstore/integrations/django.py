@@ -10,16 +10,20 @@ An integer is stored as decimal digits, so that the store can increment it. Ever
 from __future__ import annotations
 
 import hashlib
+import logging
 import math
 import os
 import pickle
+import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any, TypeVar
 from urllib.parse import quote
 
 import kvstore
+from kvstore.api.addresses import as_address_list
 from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.operations import DIGITS_MAX
@@ -28,6 +32,7 @@ from kvstore.integrations.connection import Connection
 try:
     from asgiref.sync import sync_to_async
     from django.conf import Settings, UserSettingsHolder, settings
+    from django.contrib.sessions.backends.base import UpdateError
     from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
     from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, InvalidCacheBackendError
 except ModuleNotFoundError as error:
@@ -52,7 +57,12 @@ PICKLE_PROTOCOL = 5
 """The protocol is fixed, so that processes with different versions of Python can share a cache."""
 COUNTER_BOUND = 10**DIGITS_MAX
 """The smallest integer that has too many digits for the store's own increment."""
+DJANGO_SESSION_KEY = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)")
+"""Matches the keys of Django's `cache` session engine, but not those of `cached_db`, which has a database behind it."""
 
+_log = logging.getLogger(__name__)
+_saved_session: ContextVar[str | None] = ContextVar("saved_session", default=None)
+"""The cache key that SessionStore is saving. Django's `set()` has no argument for a conditional write."""
 _connections: dict[str, Connection] = {}
 """The connections of this process, by their settings. Django creates a cache object for each thread or ASGI request,
 and these objects share a client. A client reconnects by itself after a fork.
@@ -72,13 +82,16 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         Args:
             location: The LOCATION setting: an address as for `kvstore.connect()`, a list of addresses, or the `Path` of
                 a local file. If the location is empty, the address comes from `KVSTORE_ENDPOINTS`.
-            params: The other settings of the cache. Its OPTIONS are passed to `kvstore.connect()`.
+            params: The other settings of the cache. Its OPTIONS are passed to `kvstore.connect()`, except for
+                `raise_too_large`, which makes a value that is too large raise `TooLarge` instead of being skipped.
 
         Raises:
             InvalidCacheBackendError: LOCATION or OPTIONS is invalid.
         """
         super().__init__(params)
-        self._connection = _shared_connection(location, params.get("OPTIONS", {}))
+        options = dict(params.get("OPTIONS", {}))
+        self._raise_too_large = options.pop("raise_too_large", False)
+        self._connection = _shared_connection(location, options)
         key_prefix = quote(str(self.key_prefix), safe="", errors="surrogatepass")
         self._prefix = f"{ROOT_PREFIX}{_text_or_digest(key_prefix, KEY_PREFIX_BYTES_MAX)}/"
 
@@ -110,21 +123,31 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         return self._client.exists(self._stored_key(key, version))
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        """Store a value. A timeout of 0 or less deletes the key."""
+        """Store a value. A timeout of 0 or less, or a value that is too large, deletes the key."""
         stored_key, data = self._stored_key(key, version), _encode(value)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             self._client.delete(stored_key)
+        elif _saved_session.get() is not None and key == _saved_session.get():
+            try:
+                _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, if_match="*"), ttl)
+            except kvstore.VersionMismatch:
+                raise UpdateError from None
         else:
-            _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl), ttl)
+            self._put(key, stored_key, data, ttl)
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        """Atomically store a value if its key does not exist. Return False if the key exists."""
+        """Atomically store a value if its key does not exist. Return False if it exists or the value is too large."""
         stored_key, data = self._stored_key(key, version), _encode(value)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return not self._client.exists(stored_key)
         try:
             _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, create=True), ttl)
         except kvstore.Exists:
+            return False
+        except kvstore.TooLarge as error:
+            if _is_only_copy_of_session(key):
+                raise
+            self._report_too_large(data, error)
             return False
         return True
 
@@ -177,12 +200,21 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store many values, not atomically. The list of failed keys is always empty, because a failure raises."""
+        """Store many values, not atomically. Return the keys whose values were too large, which are deleted."""
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             self.delete_many(data, version)
-        else:
-            entries = {self._stored_key(key, version): _encode(value) for key, value in data.items()}
-            _write_with_ttl(lambda ttl: self._client.put_many(entries, ttl=ttl), ttl)
+            return []
+        entries = {key: (self._stored_key(key, version), _encode(value)) for key, value in data.items()}
+        try:
+            _write_with_ttl(lambda ttl: self._client.put_many(entries.values(), ttl=ttl), ttl)
+        except kvstore.KvstoreError as error:
+            if not isinstance(error, kvstore.TooLarge) and not isinstance(error.__cause__, kvstore.TooLarge):
+                raise
+            if self._raise_too_large:
+                self.delete_many(data, version)
+                raise
+            # The error does not list the values that are too large, so each value is written separately.
+            return [key for key, entry in entries.items() if not self._put(key, *entry, ttl)]
         return []
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
@@ -226,6 +258,24 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
     def _client(self) -> kvstore.Client:
         return self._connection.client
 
+    def _put(self, key: Any, stored_key: str, data: bytes, ttl: float | None) -> bool:
+        """Store a value. If it is too large, delete the outdated value and return False."""
+        try:
+            _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl), ttl)
+        except kvstore.TooLarge as error:
+            if _is_only_copy_of_session(key):
+                raise
+            self._client.delete(stored_key)
+            self._report_too_large(data, error)
+            return False
+        return True
+
+    def _report_too_large(self, data: bytes, error: kvstore.TooLarge) -> None:
+        if self._raise_too_large:
+            raise error
+        # The key is left out, because it can contain a session id.
+        _log.warning("Value too large: a value of %d bytes was not cached. The store said: %s", len(data), error)
+
     def _stored_key(self, key: Any, version: int | None) -> str:
         """Return the key under which the store holds a cache entry."""
         full_key = self.make_and_validate_key(key, version=version)
@@ -233,7 +283,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
 
 class SessionStore(CacheSessionStore):  # type: ignore[misc]
-    """Django's cache session engine, changed so that an outage of the store does not log users out.
+    """Django's cache session engine, changed so that an outage logs nobody out and a logout cannot be undone.
 
     Django's engine treats a failed read as a missing session, and the session middleware then deletes the user's
     cookie. This engine raises the `KvstoreError`, so the request fails and the cookie stays valid.
@@ -258,6 +308,23 @@ class SessionStore(CacheSessionStore):  # type: ignore[misc]
         """Run `load()` without blocking the event loop."""
         return await sync_to_async(self.load)()
 
+    def save(self, must_create: bool = False) -> None:
+        """Store the session. Raise UpdateError if another request has deleted it, even during this call."""
+        token = _saved_session.set(None if self.session_key is None else self.cache_key)
+        try:
+            super().save(must_create)
+        finally:
+            _saved_session.reset(token)
+
+    async def asave(self, must_create: bool = False) -> None:
+        """Run `save()` without blocking the event loop."""
+        await sync_to_async(SessionStore.save)(self, must_create)
+
+
+def _is_only_copy_of_session(key: object) -> bool:
+    """Return whether a key holds a session that has no other storage, so that skipping a write would lose data."""
+    return isinstance(key, str) and (key == _saved_session.get() or DJANGO_SESSION_KEY.match(key) is not None)
+
 
 def _shared_connection(location: Location, options: Mapping[str, Any]) -> Connection:
     """Return this process's connection for a LOCATION and OPTIONS, and create it on first use."""
@@ -265,7 +332,7 @@ def _shared_connection(location: Location, options: Mapping[str, Any]) -> Connec
         raise InvalidCacheBackendError(
             "Invalid OPTIONS in CACHES: kvstore does not evict entries, so remove MAX_ENTRIES and CULL_FREQUENCY."
         )
-    address = f"file:{os.fspath(location)}" if isinstance(location, os.PathLike) else location or None
+    address = as_address_list(location) if location else None
     is_project_setting = _is_in_project_settings(location)
     identity = repr((address, sorted(options.items()), is_project_setting))
     if identity not in _connections:

@@ -140,15 +140,17 @@ def test_clear_deletes_only_the_entries_of_its_own_cache(address: str, db: kvsto
     assert db.get_many(data).keys() == data.keys()
 
 
-def test_a_value_that_is_too_large_is_rejected_and_the_old_one_stays(cache: KvstoreCache) -> None:
-    cache.set("k", "old")
+def test_a_value_that_is_too_large_is_a_miss(cache: KvstoreCache, caplog: pytest.LogCaptureFixture) -> None:
+    large = bytes(1 << 20)
+    cache.set_many(dict.fromkeys(["set", "many", "add"], "old"))
 
-    with pytest.raises(kvstore.TooLarge):
-        cache.set("k", bytes(1 << 20))
-    with pytest.raises(kvstore.TooLarge):
-        cache.set_many({"k": bytes(1 << 20)})
+    cache.set("set", large)
+    assert cache.set_many({"small": 1, "many": large}) == ["many"]
+    assert not cache.add("add", large)
+    assert cache.get_or_set("new", large) == large
 
-    assert cache.get("k") == "old"
+    assert cache.get_many(["set", "many", "small", "add", "new"]) == {"small": 1, "add": "old"}
+    assert "Value too large" in caplog.text
 
 
 async def test_async_methods_work_and_aincr_keeps_the_expiry(cache: KvstoreCache, db: kvstore.Client) -> None:

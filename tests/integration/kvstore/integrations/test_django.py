@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 from django.conf import settings
+from django.contrib.sessions.backends.base import UpdateError
+from django.contrib.sessions.backends.cache import SessionStore as DjangoSessionStore
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.cache import CacheHandler
 from django.core.exceptions import ImproperlyConfigured
@@ -48,7 +50,7 @@ def outage() -> Iterator[override_settings]:
 def test_location_is_a_string_a_list_a_path_or_absent(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     KvstoreCache(file, {}).set("k", "value")
     monkeypatch.setenv("KVSTORE_ENDPOINTS", f"file:{file}")
-    for location in (f"file:{file}", [f"file:{file}"], "", None):
+    for location in (f"file:{file}", [f"file:{file}"], [file], f"kvstore+file:{file}", "", None):
         assert KvstoreCache(location, {}).get("k") == "value"
 
 
@@ -87,7 +89,7 @@ def test_caches_with_the_same_settings_share_a_client(file: Path) -> None:
 @pytest.mark.parametrize(
     ("location", "options", "message"),
     [
-        ("/var/cache.db", {}, "Invalid address"),
+        ("/var/cache.db", {}, "such as file:/var/cache.db"),
         ("file:cache.db", {"timout": 1}, "timout"),
         ("file:cache.db", {"timeout": math.nan}, "Invalid timeout"),
         ("file:cache.db", {"MAX_ENTRIES": 10}, "does not evict"),
@@ -130,6 +132,46 @@ async def test_an_outage_fails_the_request_and_keeps_the_session(file: Path, out
         assert not middleware.process_response(request, HttpResponse(status=500)).cookies
 
     assert await SessionStore(session.session_key).aget("user") == "alice"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_logout_during_a_save_stays_a_logout(file: Path, is_async: bool) -> None:
+    session = SessionStore()
+    session["user"] = "alice"
+    session.save()
+    session_key = session.session_key
+
+    class LogsOutWhenPickled:
+        def __reduce__(self) -> tuple[Any, ...]:
+            SessionStore(session_key).flush()
+            return str, ()
+
+    session["seen"] = LogsOutWhenPickled()
+    with pytest.raises(UpdateError):
+        await session.asave() if is_async else session.save()
+    assert not session.exists(session_key)
+
+
+@pytest.mark.parametrize("engine", [SessionStore, DjangoSessionStore])
+def test_a_session_that_is_too_large_fails_instead_of_being_lost(file: Path, engine: Any) -> None:
+    existing, new = engine(), engine()
+    existing["user"] = "alice"
+    existing.save()
+
+    for session in (existing, new):
+        session["upload"] = bytes(1 << 20)
+        with pytest.raises(kvstore.TooLarge):
+            session.save()
+    assert engine(existing.session_key).load() == {"user": "alice"}
+
+
+def test_raise_too_large_raises_and_deletes_the_old_value(file: Path) -> None:
+    cache, large = KvstoreCache(file, {"OPTIONS": {"raise_too_large": True}}), bytes(1 << 20)
+    for write in (lambda: cache.set("k", large), lambda: cache.set_many({"k": large})):
+        cache.set("k", "old")
+        with pytest.raises(kvstore.TooLarge):
+            write()
+        assert cache.get("k") is None
 
 
 def test_a_missing_or_unreadable_session_starts_empty(file: Path) -> None:
