@@ -159,6 +159,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       lock break --fence
       import --format, import --encoding, import --exclude, export --format
       import --dry-run, import --skip-invalid, import --allow-empty
+      import --key-column, import --value-column
+      import --no-header, import --delimiter
       trace --write
       restore --accept-partial
       cluster recover --accept-data-loss

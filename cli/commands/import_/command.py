@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import partial
@@ -15,6 +16,7 @@ import click
 
 from kvstore.api import validation
 from kvstore.api.limits import TTL_S_MIN, VALUE_BYTES_MAX
+from kvstore.cli.commands.import_.formats.csv_layout import DEFAULT_OPTIONS, CsvOptions, column_name
 from kvstore.cli.commands.import_.formats.detection import READERS
 from kvstore.cli.commands.import_.single_file import import_single_file
 from kvstore.cli.commands.import_.source_directory import SourceDirectory, SourceFile, read_source_file
@@ -50,6 +52,30 @@ def _check_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
     return name or None
 
 
+def _check_delimiter(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
+    delimiter = "\t" if text in ("tab", r"\t") else text
+    if delimiter is not None and (len(delimiter) != 1 or delimiter in "\"'\r\n"):
+        raise click.BadParameter(
+            f"{text!r} is not a delimiter. Pass one character other than a quote, or the word tab."
+        )
+    return delimiter
+
+
+def _check_csv_options(options: CsvOptions, file_format: str | None) -> None:
+    key, value = ("1", "2") if options.no_header else ("key", "value")
+    key = key if options.key_column is None else column_name(options.key_column)
+    value = value if options.value_column is None else column_name(options.value_column)
+    if file_format not in (None, "csv"):
+        problem = "--key-column, --value-column, --no-header and --delimiter apply only to --format csv"
+    elif options.no_header and not all(re.fullmatch("[1-9][0-9]{0,5}", column) for column in (key, value)):
+        problem = "With --no-header, --key-column and --value-column take a column number, counted from 1"
+    elif not (key and value) or key == value:
+        problem = "--key-column and --value-column must name two different columns"
+    else:
+        return
+    raise click.UsageError(f"{problem}. Nothing was written.")
+
+
 @click.command("import")
 @click.argument("path", metavar="FILE|DIR", type=click.Path(exists=True, allow_dash=True))
 @click.option(
@@ -63,6 +89,19 @@ def _check_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
     metavar="NAME",
     callback=_check_encoding,
     help="Encoding of FILE, such as windows-1252. [default: UTF-8 or UTF-16, as detected]",
+)
+@click.option("--key-column", metavar="NAME", help="CSV column that holds the keys. [default: key]")
+@click.option("--value-column", metavar="NAME", help="CSV column that holds the values. [default: value]")
+@click.option(
+    "--no-header",
+    is_flag=True,
+    help="Read the first CSV row as data. Columns are then named by number, and the defaults are 1 and 2.",
+)
+@click.option(
+    "--delimiter",
+    metavar="CHAR",
+    callback=_check_delimiter,
+    help="Character between CSV cells, or the word tab. [default: detected from the first row]",
 )
 @click.option("--dry-run", is_flag=True, help="Check the input without contacting the store.")
 @click.option("--skip-invalid", is_flag=True, help="Report the invalid records of FILE and continue, with exit code 1.")
@@ -80,9 +119,10 @@ def import_command(
 ) -> int:
     """Store the keys and values in FILE, or every file under DIR.
 
-    FILE is JSON Lines, CSV, a .env file, or the output of `etcdctl get -w json`, `consul kv export` or `kvstore list
-    --values`. Use - for standard input. Existing keys are overwritten, and the last record of a repeated key wins. An
-    invalid record stops the import with exit code 2, after the records before it have been written.
+    FILE is JSON Lines, a JSON object of names and values, CSV, a Markdown table, a .env or Java .properties file, or
+    the output of `etcdctl get -w json`, `consul kv export` or `kvstore list --values`. Use - for standard input.
+    Existing keys are overwritten, and the last record of a repeated key wins. An invalid record stops the import with
+    exit code 2, after the records before it have been written.
 
     In DIR, each file's path is its key. Files that `kvstore export` wrote get their original keys, content types and
     expiry times back, and are not stored if they have expired. For other files, the extension determines the content
@@ -91,14 +131,18 @@ def import_command(
     skipped. The exit code is then 1.
     """
     file_settings = {name: settings.pop(name) for name in ("file_format", "encoding", "skip_invalid", "allow_empty")}
+    csv_options = CsvOptions(*map(settings.pop, ("key_column", "value_column", "no_header", "delimiter")))
+    if csv_options != DEFAULT_OPTIONS:
+        _check_csv_options(csv_options, file_settings["file_format"])
+        file_settings["file_format"] = "csv"
     if path == "-" or not os.path.isdir(path):
         if exclude:
             raise click.UsageError("--exclude applies only to a directory. Nothing was written.")
-        return import_single_file(path, options, settings, dry_run=dry_run, **file_settings)
+        return import_single_file(path, options, settings, dry_run=dry_run, csv_options=csv_options, **file_settings)
     if any(file_settings.values()):
         raise click.UsageError(
-            f"{path!r} is a directory, but --format, --encoding, --skip-invalid and --allow-empty apply only to a "
-            "file. Nothing was written."
+            f"{path!r} is a directory, but --format, --encoding, --skip-invalid, --allow-empty and the CSV options "
+            "apply only to a file. Nothing was written."
         )
     if dry_run:
         report = _check_files(Path(path), settings["prefix"], exclude)

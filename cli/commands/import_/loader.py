@@ -31,6 +31,8 @@ PARALLEL_BATCHES_MAX = 4
 """The most batches in flight. This many keep a cluster busy while the next batch is read."""
 CLOCK_SKEW_S_MAX = 60.0
 """How far an expiry time may exceed the longest TTL, because the clock of the exporting machine may be ahead."""
+REMEMBERED_KEYS_MAX = 100_000
+"""The number of keys for which a repetition is noticed. Their hashes take about 8 MB."""
 
 
 @dataclass
@@ -52,6 +54,7 @@ class Loader:
         self._prefix = prefix
         self._skip_invalid = skip_invalid
         self._in_flight: deque[tuple[asyncio.Task[None], set[str], Position]] = deque()
+        self._key_hashes: set[int] = set()
         self.stored = 0
         """The number of records that were stored, or that a dry run would store. A repeated key counts each time."""
         self.expired = 0
@@ -124,6 +127,10 @@ class Loader:
             return _too_large(record, f"no store accepts more than {VALUE_BYTES_CEILING:,}")
         if (record.ttl_s() or 0) > TTL_S_MAX + CLOCK_SKEW_S_MAX:
             return InvalidInput(record.position, "the expiry time is more than ten years away")
+        if hash(record.key) in self._key_hashes:
+            self._source.warnings.add(record.position, "the key is repeated, and only its last value is kept")
+        elif len(self._key_hashes) < REMEMBERED_KEYS_MAX:
+            self._key_hashes.add(hash(record.key))
         return record
 
     async def _start(

@@ -6,6 +6,7 @@ import io
 import os
 from typing import TYPE_CHECKING, Any
 
+from kvstore.cli.commands.import_.formats.csv_layout import CsvOptions
 from kvstore.cli.commands.import_.formats.detection import detect_format, read_records
 from kvstore.cli.commands.import_.formats.records import InvalidInput
 from kvstore.cli.commands.import_.formats.text_source import TextSource
@@ -31,6 +32,7 @@ def import_single_file(
     dry_run: bool,
     skip_invalid: bool,
     allow_empty: bool,
+    csv_options: CsvOptions,
 ) -> ExitCode:
     """Import a file, or standard input for `-`, and return the exit code. `settings` are those of `run_transfer()`."""
     name = "standard input" if path == "-" else path
@@ -40,7 +42,7 @@ def import_single_file(
             file_format = file_format or detect_format(source, os.path.basename(path))
         except InvalidInput as error:
             raise _failure(name, error, "Nothing was written.") from None
-        records = read_records(source, file_format, allow_empty=allow_empty)
+        records = read_records(source, file_format, allow_empty=allow_empty, csv_options=csv_options)
         loader = Loader(source, records, settings["prefix"], skip_invalid=skip_invalid)
         try:
             _run(loader, options, settings, dry_run=dry_run)

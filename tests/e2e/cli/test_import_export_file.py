@@ -65,8 +65,19 @@ def test_export_and_listing_are_imported_with_their_ttls(cli: Cli, store: Path, 
 
 def test_last_record_of_a_key_wins_across_batches(cli: Cli, store: Path) -> None:
     rows = "".join(f"k{number % 700},{number}\n" for number in range(3_500))
-    assert cli("import", "-", stdin=f"key,value\n{rows}".encode()).json()["stored"] == 3_500
+    result = cli("import", "-", stdin=f"key,value\n{rows}".encode())
+    assert result.json()["stored"] == 3_500
+    assert "line 702 and 2,799 more: the key is repeated" in result.err
     assert contents(store) == {f"k{number % 700}": b"%d" % number for number in range(2_800, 3_500)}
+
+
+def test_csv_options_imply_the_format_and_are_checked(cli: Cli, store: Path) -> None:
+    options = ("--no-header", "--delimiter", "tab", "--key-column", "3")
+    for wrong in (("--format", "env"), ("--value-column", "3"), ("--value-column", "name")):
+        assert cli("import", "-", *options, *wrong, stdin=b"x=\t1,5\ta\n").code == ExitCode.USAGE
+    assert not store.exists()
+    assert "column 1 is ignored" in cli("import", "-", *options, stdin=b"x=\t1,5\ta\n").err
+    assert contents(store) == {"a": b"1,5"}
 
 
 @pytest.mark.parametrize("bad", ["no value", "k" * 2_000 + "=1", "large=" + "x" * (VALUE_BYTES_MAX + 1)], ids=len)

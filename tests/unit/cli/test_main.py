@@ -44,7 +44,8 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     for option in destructive:
         without_variable.remove(option)
     without_variable.remove("lock break --fence")  # `lock run` sets KVSTORE_FENCE for its command's reads and writes
-    for flag in ("format", "encoding", "exclude", "dry-run", "skip-invalid", "allow-empty"):
+    csv_flags = ("key-column", "value-column", "no-header", "delimiter")
+    for flag in ("format", "encoding", "exclude", "dry-run", "skip-invalid", "allow-empty", *csv_flags):
         without_variable.remove(f"import --{flag}")  # a forgotten variable must not change what an import stores
     without_variable.remove("export --format")
     without_variable.discard("trace --write")  # a variable must not turn a read into a write

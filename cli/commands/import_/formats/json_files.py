@@ -1,6 +1,6 @@
-"""Reads JSON Lines, and the JSON documents that `kvstore list`, `etcdctl get` and `consul kv export` print.
+"""Reads JSON Lines, a plain object, and the documents that `kvstore list`, `etcdctl get` and `consul kv export` print.
 
-Each reader accepts several documents in a row, so that the outputs of several commands can be concatenated.
+A file may have several such documents in a row, so that the outputs of several commands can be concatenated.
 """
 
 from __future__ import annotations
@@ -28,7 +28,14 @@ from kvstore.cli.commands.import_.formats.text_source import TextSource
 
 HELD_BYTES_MAX = 1 << 20
 """How many bytes of the keys that wait for the first value of an etcd dump stay in memory. The rest go to disk."""
+ETCD_DUMP_FIELDS = frozenset(("header", "kvs", "more", "count"))
+LISTING_FIELDS = frozenset(("keys", "next"))
 
+_ETCD_KEY_FIELDS = frozenset(("key", "value", "lease", "version", "create_revision", "mod_revision"))
+_CONSUL_KEY_FIELDS = frozenset(
+    ("key", "value", "flags", "namespace", "partition", "session", "lockindex", "createindex", "modifyindex")
+)
+"""The fields of a key in Consul's export and in its HTTP API."""
 _Fields = dict[str, Any]
 _Converter = Callable[[Warnings, Position, _Fields], Record]
 """Converts the fields of one JSON object to a record, or raises ValueError."""
@@ -37,6 +44,25 @@ _Converter = Callable[[Warnings, Position, _Fields], Record]
 def read_json_lines(source: TextSource) -> Records:
     """Read objects with a key and a value. An object may span several lines, and objects may be in an array."""
     return _read_objects(source, _plain_record)
+
+
+def read_json_object(source: TextSource) -> Records:
+    """Read one object in which each name is a key. A nested object or an array is one value."""
+    scanner = JsonScanner(source)
+    if scanner.peek() == "[":
+        raise InvalidInput(scanner.position, "this is an array, not an object; for records, pass --format jsonl")
+    for name in scanner.members() if scanner.peek() else ():
+        position = scanner.position
+        value, text = scanner.value()
+        fields = {"key": name, "value": value if isinstance(value, str | None) else msgspec.Raw(text.encode())}
+        try:
+            if not name:
+                raise ValueError("the name is empty, so it cannot be a key")
+            yield _plain_record(source.warnings, position, fields)
+        except ValueError as error:
+            yield _invalid_record(position, error)
+    if scanner.peek():
+        raise InvalidInput(scanner.position, "more text follows the object; put each object in a file of its own")
 
 
 def read_consul(source: TextSource) -> Records:
@@ -50,7 +76,8 @@ def read_listing(source: TextSource) -> Records:
     while scanner.peek():
         start = scanner.position
         has_keys = False
-        for name in scanner.members():
+        for name in map(field_name, scanner.members()):
+            _warn_of_ignored(source.warnings, scanner.position, {name} - LISTING_FIELDS)
             if name == "keys":
                 has_keys = True
                 yield from (_read_record(scanner, source.warnings, _plain_record) for _ in scanner.elements())
@@ -67,7 +94,8 @@ def read_etcd(source: TextSource, *, allow_empty: bool = False) -> Records:
     while scanner.peek():
         start = scanner.position
         summary = {}
-        for name in scanner.members():
+        for name in map(field_name, scanner.members()):
+            _warn_of_ignored(source.warnings, scanner.position, {name} - ETCD_DUMP_FIELDS)
             if name == "kvs":
                 summary[name] = True
                 records = (_read_record(scanner, source.warnings, _etcd_record) for _ in scanner.elements())
@@ -126,7 +154,13 @@ def _read_record(scanner: JsonScanner, warnings: Warnings, convert: _Converter) 
     try:
         return convert(warnings, position, _fields_of(pairs, text))
     except ValueError as error:
-        return InvalidInput(position, error)
+        return _invalid_record(position, error)
+
+
+def _invalid_record(position: Position, error: ValueError) -> InvalidInput:
+    if isinstance(error, msgspec.DecodeError):  # The scanner has already found all other syntax errors.
+        return InvalidInput(position, "a string in the value has a lone surrogate, which is not valid text")
+    return InvalidInput(position, error)
 
 
 def _fields_of(pairs: object, text: str) -> _Fields:
@@ -148,8 +182,7 @@ def _plain_record(warnings: Warnings, position: Position, fields: _Fields) -> Re
         fields["value"] = msgspec.json.format(bytes(value), indent=-1).decode()
         fields["content_type"] = fields.get("content_type") or "application/json"
     record = record_from_fields(position, fields)
-    for name in sorted(fields.keys() - KNOWN_FIELDS):
-        warnings.add(position, f"the field {name!r:.40} is ignored")
+    _warn_of_ignored(warnings, position, fields.keys() - KNOWN_FIELDS)
     if fields.get("expires_in"):
         warnings.add(position, '"expires_in" counts from the import, because the file does not say when it was made')
     return record
@@ -161,6 +194,7 @@ def _etcd_record(warnings: Warnings, position: Position, fields: _Fields) -> Rec
         record = Record(position, key.decode(), _base64_value(fields))
     except UnicodeDecodeError:
         raise ValueError(f"the key {repr(key)[1:]:.80} is not UTF-8, which kvstore requires") from None
+    _warn_of_ignored(warnings, position, fields.keys() - _ETCD_KEY_FIELDS)
     if fields.get("lease") not in (None, 0, "0"):
         warnings.add(position, "the key had a lease in etcd, but it will not expire, because the dump has no TTLs")
     return record
@@ -171,6 +205,12 @@ def _consul_record(warnings: Warnings, position: Position, fields: _Fields) -> R
         raise ValueError('the field "key" is missing or is not a string')
     if "value" not in fields:
         raise ValueError('the field "value" is missing')
+    for name in sorted(fields.keys() - _CONSUL_KEY_FIELDS):
+        warnings.add(
+            position,
+            f"the field {name!r:.40} is ignored, and the value is decoded from base64 as in a Consul export; pass "
+            "--format jsonl if the values are text",
+        )
     if fields.get("flags") not in (None, 0, "0"):
         warnings.add(position, "the key's Consul flags are ignored, because kvstore has no flags")
     for name in ("namespace", "partition"):
@@ -183,10 +223,6 @@ def _base64_value(fields: _Fields) -> bytes:
     return b"" if fields.get("value") is None else decode_base64("value", fields["value"])
 
 
-def is_base64(value: object) -> bool:
-    """Return whether a JSON value is a string that could be base64."""
-    try:
-        decode_base64("value", value)
-    except ValueError:
-        return False
-    return True
+def _warn_of_ignored(warnings: Warnings, position: Position, names: set[str]) -> None:
+    for name in sorted(names):
+        warnings.add(position, f"the field {name!r:.40} is ignored")

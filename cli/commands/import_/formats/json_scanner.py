@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.cli.commands.import_.formats.records import InvalidInput, Position, field_name
+from kvstore.cli.commands.import_.formats.records import InvalidInput, Position
 from kvstore.cli.commands.import_.formats.text_source import RECORD_CHARACTERS_MAX, TOO_LONG, TextSource
 
 LOOKAHEAD_CHARACTERS = 16
@@ -111,7 +111,7 @@ class JsonScanner:
                 self._expect('"')
             name = self.value()[0]
             self._expect(":")
-            yield field_name(name)
+            yield name
         self._expect("}")
 
     def _expect(self, character: str, *alternatives: str) -> None:

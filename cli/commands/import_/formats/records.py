@@ -24,7 +24,15 @@ KNOWN_FIELDS = IMPORTED_FIELDS | {"version", "size", "last_modified"}
 """The JSON fields that cause no warning. `list` and `get` print the additional ones, and the store sets them."""
 WARNINGS_MAX = 20
 """The most different warnings for one file. Without a limit, a file with ever new field names would fill the memory."""
+WINDOWS_PATH = re.compile(r"[A-Za-z]:\\[^\\]|\\\\\w[\w.-]*\\[^\\]")
+"""Matches the start of a Windows path whose backslashes are not escaped."""
 
+_RECORD_FIX = (
+    'write records such as {"key": "colour", "value": "blue"}, or pass --format json-object if the file is one object '
+    "of names and values"
+)
+_STANDARD_NAMES = {name.replace("_", ""): name for name in KNOWN_FIELDS}
+_NAME_SEPARATORS = re.compile(r"[\s_-]+")
 _parse_ttl = text_values.seconds(TTL_S_MIN, TTL_S_MAX)
 _parse_remaining_time = text_values.seconds(0, TTL_S_MAX)
 
@@ -77,9 +85,10 @@ class Warnings:
 
     def add(self, position: Position, text: str) -> None:
         """Count one occurrence of a warning."""
-        if text in self._found or len(self._found) < WARNINGS_MAX:
-            first, count = self._found.get(text, (position, 0))
-            self._found[text] = first, count + 1
+        if text not in self._found and len(self._found) >= WARNINGS_MAX:
+            text = "further warnings are not shown; fix those above, and run the command again"
+        first, count = self._found.get(text, (position, 0))
+        self._found[text] = first, count + 1
 
     def messages(self) -> list[str]:
         """Return each warning once, with its first position and the number of further occurrences."""
@@ -93,16 +102,14 @@ def field_name(text: str) -> str:
     """Return the standard spelling of a field or column name, such as `content_type` for `Content-Type`."""
     if text in KNOWN_FIELDS:
         return text
-    name = re.sub(r"[\s_-]+", "", text).lower()
-    return next((known for known in KNOWN_FIELDS if known.replace("_", "") == name), text.strip().lower())
+    return _STANDARD_NAMES.get(_NAME_SEPARATORS.sub("", text).lower(), text.strip().lower())
 
 
 def record_from_fields(position: Position, fields: Mapping[str, Any]) -> Record:
     """Convert the named fields of a JSON object or a CSV row to a record. Raise ValueError if they are invalid."""
     key = fields.get("key")
     if type(key) not in (str, int):
-        problem = "must be a string" if "key" in fields else "is missing"
-        raise ValueError(f'the field "key" {problem}, as in {{"key": "colour", "value": "blue"}}')
+        raise ValueError(f'the field "key" {"must be a string" if "key" in fields else "is missing"}; {_RECORD_FIX}')
     content_type = fields.get("content_type")
     if not isinstance(content_type, str | None):
         raise ValueError('the field "content_type" must be a string')
@@ -131,7 +138,7 @@ def _value(fields: Mapping[str, Any]) -> bytes:
             raise ValueError('the value is null, which is ambiguous; write "" for an empty value, or "null" for text')
         if "size" in fields or fields.get("is_prefix"):
             raise ValueError("the listing has no value for this key; run `kvstore list --values` without --delimiter")
-        raise ValueError('the field "value" is missing')
+        raise ValueError(f'the field "value" is missing; {_RECORD_FIX}')
     try:
         return str(text).encode()
     except UnicodeEncodeError:

@@ -41,6 +41,12 @@ def _choose_encoding(start: bytes, requested: str | None) -> str:
     return requested
 
 
+def _is_utf_8(start: bytes) -> bool:
+    """Return whether the first bytes of a file are valid UTF-8 and not just ASCII."""
+    text = codecs.getincrementaldecoder("utf-8")(_ERROR_HANDLER).decode(start)
+    return UNDECODABLE not in text and not text.isascii()
+
+
 class _CountingReader:
     """A binary stream that counts its bytes, and can show its first bytes in advance even if it is a pipe."""
 
@@ -77,6 +83,8 @@ class TextSource:
         self._decoder = codecs.getincrementaldecoder(self._encoding)(_ERROR_HANDLER)
         self.head = self._decode(start).lstrip(BYTE_ORDER_MARK)
         """The first chunk of the text."""
+        if not codecs.lookup(self._encoding).name.startswith("utf") and _is_utf_8(start):
+            self.warnings.add(Position(1), f"the file looks like UTF-8, but it is read as {encoding}; omit --encoding")
 
     @property
     def bytes_read(self) -> int:
