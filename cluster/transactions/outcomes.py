@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 
 from msgspec import Struct
@@ -58,6 +58,8 @@ class TransactionRequest(Struct, frozen=True):
     With an idempotency key, this failure is stored as the request's outcome. If an earlier request with the same key
     already has an outcome, that outcome is returned instead.
     """
+    stored_sizes: Mapping[bytes, int] = {}
+    """The estimated size of every key's current value. If this is empty, all keys are locked at once."""
 
     @property
     def only_deletes(self) -> bool:

@@ -39,6 +39,7 @@ from kvstore.cluster.protocol.messages import (
     TxnRunningReply,
 )
 from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL, PRIORITY_LOCK_PROTOCOL, TRANSACTION_PROTOCOL
+from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.confirmation import IntentChecker
@@ -64,12 +65,14 @@ LOCKING_SHARE = 0.8
 The rest is kept for the commit, so that the request does not end with an unknown outcome.
 """
 COORDINATOR_TIMEOUT_S = 0.5
-"""A transaction that blocks a key is aborted if its coordinator does not confirm within this time that it is running.
+"""A transaction that blocks a request is aborted unless its coordinator confirms within this time that it is running.
 """
 HELD_S_MAX = 5.0
 """A transaction is aborted once it has kept other requests waiting for a key for this long."""
 RESOLVE_TIMEOUT_S = 2.0
 """The timeout for a transaction's background cleanup, such as unlocking a key or letting its stored outcome expire."""
+SMALL_INTENT_BYTES = 16 << 10
+"""An abandoned intent of at most this size is resolved at once, without waiting behind large ones."""
 RETRY_DELAY_S = 0.02
 """The delay before a transaction's commit is retried, and the longest random delay before a retry after a conflict."""
 PROTOCOL_WAIT_S = 0.5
@@ -96,6 +99,8 @@ class TransactionService:
         self._batcher = IdempotentWriteBatcher(services.tasks, self._run_batch)
         self._strategies = LockStrategyChooser()
         self._checker = IntentChecker(services)
+        self._resolving = BytePool(transaction.GROUP_BYTES_MAX)
+        """Limits the large intents that this node resolves at once for other coordinators."""
         self.resolved = 0
         """The number of keys that this node has unlocked for transactions that their coordinators did not finish."""
         intent_waiters.subscribe_slow_intents(self._check_slow_intent)
@@ -381,28 +386,37 @@ class TransactionService:
 
         async def check() -> None:
             is_overdue = bool(queue.waiting) and self._now_s() - queue.held_since_s > HELD_S_MAX
-            if (not is_overdue and await self._is_running(attempt)) or queue.holder != attempt:
+            if (not is_overdue and await self._is_running(attempt, queue)) or queue.holder != attempt:
                 queue.on_checked(attempt, is_over=False)
                 return
             # Other transactions of that coordinator would most likely abandon the key too, so reject their intents.
             queue.reject_intents(lambda lock: lock.attempt.node_id == attempt.node_id)
-            propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_TIMEOUT_S)
-            is_resolved = await transaction.resolve(attempt, queue.key, propose)
+            memory = await self._resolving.reserve(queue.held_bytes) if queue.held_bytes > SMALL_INTENT_BYTES else None
+            try:
+                propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_TIMEOUT_S)
+                is_resolved = await transaction.resolve(attempt, queue.key, propose)
+            finally:
+                if memory is not None:
+                    memory.release()
             self.resolved += is_resolved
             # If the queue is empty, stop tracking the intent. The next request for the key will find it again.
             queue.on_checked(attempt, is_over=is_resolved or not queue.waiting)
 
         self._services.tasks.spawn(check(), "check a slow intent")
 
-    async def _is_running(self, attempt: TxnAttempt) -> bool:
-        """Return True if a transaction's coordinator confirms in time that it is still running the given attempt."""
+    async def _is_running(self, attempt: TxnAttempt, queue: IntentWaitQueue) -> bool:
+        """Return True if a transaction's coordinator confirms in time that it is still running the given attempt.
+
+        A connected coordinator may be late while no request waits for the key, because the transaction's own large
+        values can delay its reply.
+        """
         transport = self._context.transport
         node_id = attempt.node_id
         protocol = self._context.peer_health.protocols.get(node_id, 0)
         if protocol < TRANSACTION_PROTOCOL or not transport.is_alive(node_id):
             return False
         reply = await send_request(transport, node_id, IsTxnRunning(attempt.number), COORDINATOR_TIMEOUT_S)
-        return reply == TxnRunningReply(True)
+        return reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not queue.waiting
 
     async def run(self) -> None:
         """Periodically finish transactions whose coordinator failed after the commit. Runs until it is cancelled.
@@ -425,14 +439,20 @@ class TransactionService:
 
     async def _finish_abandoned(self, record_key: bytes) -> None:
         """Unlock the remaining keys of a committed transaction, and then let its stored outcome expire."""
-        propose = partial(self._propose, deadline_s=self._now_s() + HELD_S_MAX)
-        (found,) = await propose([(record_key, READ_BACK)])
+
+        async def propose(key: bytes, change: Change) -> ChangeOutcome:
+            return (await self._propose([(key, change)], self._now_s() + HELD_S_MAX))[0]
+
+        found = await propose(record_key, READ_BACK)
         txn_outcome = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
-        if txn_outcome is not None and not self.older_members():
-            # Reading a key back waits until any intent on the key is resolved.
-            read_backs = await propose([(key, READ_BACK) for key in txn_outcome.versions])
-            if all(isinstance(outcome, ReadBackResult) and not is_intent(outcome.record) for outcome in read_backs):
-                await propose([(record_key, AllowExpiry(txn_outcome.number))])
+        if txn_outcome is None or self.older_members():
+            return
+        is_unlocked = True
+        for key in txn_outcome.versions:  # One key at a time, because the values may be large.
+            found = await propose(key, READ_BACK)  # This waits until any intent on the key is resolved.
+            is_unlocked &= isinstance(found, ReadBackResult) and not is_intent(found.record)
+        if is_unlocked:
+            await propose(record_key, AllowExpiry(txn_outcome.number))
 
 
 def _ignore(outcome: ChangeOutcome) -> None:

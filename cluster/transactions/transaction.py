@@ -19,13 +19,16 @@ There are no deadlocks: an attempt that requests several keys at once waits for 
 takes its keys in byte order. The one exception is the attempt with the priority lock, and no attempt that holds a key
 ever waits for that one (priority_lock.py).
 
+An intent contains the key's value, and the keys of one transaction can hold more than fits in memory. Each phase
+therefore handles a group of keys at a time, and the coordinator keeps only the version and the results of each key.
+
 A request with an idempotency key is a transaction whose record key is derived from the idempotency key. Only one of all
 its attempts, including client retries, can store the outcome.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -52,12 +55,15 @@ from kvstore.cluster.model.operations import (
 )
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown
 from kvstore.cluster.protocol.messages import ChangeOutcome, ReadBackResult
+from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import is_intent
 
 RETURNED_BYTES_MAX = 16 << 20
 """The limit on the total size of the values that one transaction returns, because they are stored with its outcome."""
+GROUP_BYTES_MAX = 8 << 20
+"""The total size of the values whose keys are locked or unlocked at once. A node holds several copies of each."""
 LATE_UNLOCK_BYTES_MAX = 64 << 10
 """If a transaction's locked keys hold more bytes than this, they are unlocked before the response is sent.
 
@@ -85,7 +91,11 @@ class Transaction:
         self._propose = propose
         self._check = check
         self._locks: dict[bytes, ReadBackResult] = {}
-        """The result of locking each key that the transaction has locked successfully, by key."""
+        """The result of locking each key that the transaction has locked successfully, without the value."""
+        self._locked_bytes = 0
+        self._results: dict[int, OperationResult] = {}
+        """The results of the operations on the locked keys, by the index of the operation."""
+        self._returned_bytes = 0
         self._deferred_outcome: TxnOutcome | None = None
         self.must_finish = False
         """True if run() returned before the transaction's keys were unlocked, so that the caller must call finish()."""
@@ -93,8 +103,8 @@ class Transaction:
         """For each key, the indexes of its operations in the transaction's list of operations."""
         for index, (key, _) in enumerate(request.operations):
             self._indexes_by_key.setdefault(key, []).append(index)
-        self.intents: dict[bytes, Intent | None] = {}
-        """The intent (provisional record) with which this transaction attempt has locked each key.
+        self.intents: dict[bytes, int | None] = {}
+        """The version of the intent (provisional record) with which this transaction attempt has locked each key.
 
         The value is None if it is unknown whether locking the key succeeded.
         """
@@ -134,15 +144,19 @@ class Transaction:
         self.may_expire_record = await self.unlock(txn_outcome) and txn_outcome is not None
 
     def _is_small(self) -> bool:
-        records = [outcome.record for outcome in self._locks.values()]
-        return sum([len(record.value or b"") for record in records if record is not None]) <= LATE_UNLOCK_BYTES_MAX
+        return self._locked_bytes <= LATE_UNLOCK_BYTES_MAX
+
+    def _in_groups(self, keys: Iterable[bytes]) -> Iterable[list[bytes]]:
+        """Split keys, in order, into groups whose values fit in memory together."""
+        sizes = self._request.stored_sizes
+        return in_chunks(keys, sizes, GROUP_BYTES_MAX) if sizes else [list(keys)]
 
     async def _lock_all(self, in_order: bool) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
         """Lock every key of the transaction. Return None on success, or else the reason why the attempt must stop."""
         keys = sorted(self._indexes_by_key)
         now_ms = self._request.operations[0][1].now_ms
         has_priority = self.attempt.has_priority
-        for round_keys in [[key] for key in keys] if in_order else [keys]:
+        for round_keys in [[key] for key in keys] if in_order else self._in_groups(keys):
             waits = len(round_keys) == 1 or has_priority
             holds_other_keys = bool(self.intents) or has_priority
             locks = [
@@ -183,40 +197,45 @@ class Transaction:
             return replace(failed, index=self._indexes_by_key[key][failed.index])
         if intent.attempt != self.attempt:
             return BUSY
-        self.intents[key] = intent
-        self._locks[key] = outcome
+        assert outcome.record is not None
+        self.intents[key] = intent.version
+        self._locks[key] = ReadBackResult(outcome.record.without_value(), outcome.replicas)
+        self._locked_bytes += len(outcome.record.value or b"")
+        return self._evaluate(key, intent)
+
+    def _evaluate(self, key: bytes, intent: Intent) -> OperationFailed | None:
+        """Compute and keep the results of the operations on a locked key. Fail if they return too many bytes."""
+        evaluated = evaluate(self._operations_on(key), intent.before, intent.version)
+        assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
+        for index, result in zip(self._indexes_by_key[key], evaluated.results, strict=True):
+            if result.returned_value is not None:
+                self._returned_bytes += len(result.returned_value.value or b"")
+                if self._returned_bytes > RETURNED_BYTES_MAX:
+                    return OperationFailed(index, InvalidValue("too-large", result.returned_value.version))
+            self._results[index] = result
         return None
 
     async def confirm(self) -> NodeOverloaded | None:
-        """Check that no write has overwritten the transaction's locks on its keys. Return BUSY if one may have.
-
-        If the quick check cannot tell, the keys are locked again, which changes nothing and returns each key's record.
-        """
+        """Check that no write has overwritten the transaction's locks on its keys. Return BUSY if one may have."""
         if len(self.intents) == 1 or await self._check(self._locks):
             return None
-        outcomes = await self._propose(
-            [(key, WriteIntent(self.attempt, (), holds_other_keys=True)) for key in self.intents]
-        )
-        # A generator, so that only one decoded copy of an intent is in memory at a time.
-        found = (intent_of(read.record) if isinstance(read, ReadBackResult) else None for read in outcomes)
-        return None if all(read == held for read, held in zip(found, self.intents.values(), strict=True)) else BUSY
+        for keys in self._in_groups(self.intents):
+            if not await self._are_still_locked(keys):
+                return BUSY
+        return None
 
-    def _compute_result(self) -> TxnApplied | OperationFailed:
-        """Evaluate the operations against the locked values, and return their results in request order."""
-        results: dict[int, OperationResult] = {}
-        for key, intent in self.intents.items():
-            evaluated = intent and evaluate(self._operations_on(key), intent.before, intent.version)
-            assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
-            results.update(zip(self._indexes_by_key[key], evaluated.results, strict=True))
-        ordered = [results[index] for index in range(len(results))]
-        bytes_left = RETURNED_BYTES_MAX
-        for index, operation_result in enumerate(ordered):
-            if (
-                operation_result.returned_value is not None
-                and (bytes_left := bytes_left - len(operation_result.returned_value.value or b"")) < 0
-            ):
-                return OperationFailed(index, InvalidValue("too-large", operation_result.returned_value.version))
-        return TxnApplied(ordered)
+    async def _are_still_locked(self, keys: Sequence[bytes]) -> bool:
+        """Lock the keys again, which changes nothing, and return True if each still holds this attempt's intent."""
+        outcomes = await self._propose([(key, WriteIntent(self.attempt, (), holds_other_keys=True)) for key in keys])
+        return all(self._version_in(outcome) == self.intents[key] for key, outcome in zip(keys, outcomes, strict=True))
+
+    def _version_in(self, outcome: ChangeOutcome) -> int | None:
+        """Return the version of this attempt's intent in the outcome of locking a key, or None if it is not there."""
+        intent = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
+        return intent.version if intent is not None and intent.attempt == self.attempt else None
+
+    def _compute_result(self) -> TxnApplied:
+        return TxnApplied([self._results[index] for index in range(len(self._results))])
 
     async def _decide(
         self, result: TxnApplied | OperationFailed, may_unlock_later: bool
@@ -227,9 +246,7 @@ class Transaction:
         """
         idempotency_key = self._request.idempotency_key
         needed = self._request.needed
-        versions = {
-            key: intent.version for key, intent in self.intents.items() if intent and isinstance(result, TxnApplied)
-        }
+        versions = {key: version for key, version in self.intents.items() if version and isinstance(result, TxnApplied)}
         proposed = TxnOutcome(self.attempt.number, versions, b"", TxnApplied([]))
         if idempotency_key is not None:
             proposed = TxnOutcome(
@@ -263,13 +280,18 @@ class Transaction:
     async def unlock(self, txn_outcome: TxnOutcome | None) -> bool:
         """Unlock the transaction's keys, with the new values if `txn_outcome` is its commit and otherwise the old ones.
 
-        Return True if all keys were unlocked.
+        Return True if all keys were unlocked. After a failure, the remaining groups of keys are left to their
+        primaries, which unlock them as they do when a coordinator has failed.
         """
-        outcomes = await self._propose([(key, _resolve_step(self.attempt, key, txn_outcome)) for key in self.intents])
-        copies = [outcome.replicas for outcome in outcomes if isinstance(outcome, ReadBackResult)]
-        if copies and len(copies) == len(outcomes):
-            self._replicas = copies[0]
-        return len(copies) == len(outcomes)
+        replicas = None
+        for keys in self._in_groups(self.intents):
+            steps = [(key, _resolve_step(self.attempt, key, txn_outcome)) for key in keys]
+            copies = [found.replicas for found in await self._propose(steps) if isinstance(found, ReadBackResult)]
+            if len(copies) < len(keys):
+                return False
+            replicas = replicas or next(iter(copies), None)
+        self._replicas = replicas or self._replicas
+        return True
 
     def _operations_on(self, key: bytes) -> tuple[AtomicOperation, ...]:
         return tuple(self._request.operations[index][1] for index in self._indexes_by_key[key])

@@ -17,16 +17,15 @@ from msgspec.structs import replace
 from kvstore.cluster.model.intents import (
     BUSY,
     OUTCOME_RETENTION_MS,
+    Intent,
     TxnApplied,
     TxnAttempt,
     TxnOutcome,
     TxnRecord,
     WriteIntent,
-    intent_of,
 )
 from kvstore.cluster.model.operations import AtomicOperation, Evaluated, OperationResult, SetAction, evaluate
 from kvstore.cluster.model.requests import Condition, ConditionKind, NodeOverloaded
-from kvstore.cluster.protocol.messages import ReadBackResult
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
@@ -81,7 +80,10 @@ class BatchTransaction(Transaction):
             replace(writes[0].request, operations=operations, idempotency_key=None), attempt, propose, check
         )
         self._writes = writes
-        self._results = list[OperationResult]()
+
+    def _evaluate(self, key: bytes, intent: Intent) -> None:
+        """Keep the intent for confirm(), which evaluates each write with a version of its own."""
+        self._intent = intent
 
     async def confirm(self) -> NodeOverloaded | None:
         """Lock each batched write's idempotency record (the key that stores its outcome). Return BUSY on a conflict.
@@ -89,8 +91,7 @@ class BatchTransaction(Transaction):
         This replaces the usual check that a transaction's locks were not overwritten. No plain write ever goes to an
         idempotency record, so these locks need no such check.
         """
-        (intent,) = self.intents.values()
-        assert intent is not None
+        intent = self._intent
         # Only the last version is ever stored. The earlier writes get the numbers just below it, whose node id bits are
         # the highest node ids, which are assigned last.
         below = intent.version - node_id_of(intent.version)
@@ -98,15 +99,14 @@ class BatchTransaction(Transaction):
         versions = [*range(below - len(self._writes) + 1, below), intent.version]
         if versions[0] <= record.version:
             return BUSY
-        for (_, operation), version in zip(self._request.operations, versions, strict=True):
+        for index, ((_, operation), version) in enumerate(zip(self._request.operations, versions, strict=True)):
             evaluated = evaluate([operation], record, version)
             assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
             record = evaluated.record
-            self._results = self._results + evaluated.results
-        locks = list(map(self._record_intent, self._writes, self._results))
+            (self._results[index],) = evaluated.results
+        locks = list(map(self._record_intent, self._writes, self._results.values()))
         for (record_key, _), outcome in zip(locks, await self._propose(locks), strict=True):
-            held = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
-            self.intents[record_key] = held if held is not None and held.attempt == self.attempt else None
+            self.intents[record_key] = self._version_in(outcome)
         return None if all(self.intents.values()) else BUSY
 
     def _record_intent(self, write: PendingTransaction, result: OperationResult) -> tuple[bytes, WriteIntent]:
@@ -126,9 +126,6 @@ class BatchTransaction(Transaction):
             SetAction(decided.value, decided.content_type), RECORD_ABSENT, ttl_ms=OUTCOME_RETENTION_MS, now_ms=began_ms
         )
         return write.record_key, WriteIntent(self.attempt, (operation,), holds_other_keys=True)
-
-    def _compute_result(self) -> TxnApplied:
-        return TxnApplied(self._results)
 
 
 RunBatch = Callable[[Sequence[PendingTransaction]], Awaitable[Sequence[TransactionOutcome | None]]]

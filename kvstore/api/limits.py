@@ -25,8 +25,6 @@ BATCH_BYTES_MAX = 16 << 20
 """The maximum total size of the values that one batch or transaction sends, and also of those that it returns."""
 BATCH_BODY_BYTES_MAX = 6 * BATCH_BYTES_MAX + (8 << 20)
 """The maximum size of the JSON body of a batch or a transaction. JSON escapes can take six bytes per byte of data."""
-TRANSACTION_STORED_BYTES_MAX = 32 << 20
-"""The maximum total size of the current values of a transaction's keys. A node holds several copies in memory."""
 TRANSACTION_APPENDED_BYTES_MAX = 1 << 30
 """The most bytes that the appends of one transaction may copy.
 

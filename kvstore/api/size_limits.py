@@ -19,8 +19,8 @@ from kvstore.cluster.model.operations import (
 from kvstore.errors import TooLarge
 
 _EXCEEDED = {
-    "stored": (
-        limits.TRANSACTION_STORED_BYTES_MAX,
+    "stored": (  # Only an older node checks this limit, but any node may replay the failure that it recorded.
+        32 << 20,
         "Transaction too large: its keys hold more than {:,} bytes of values together. Nothing was written. "
         "Split it into transactions with fewer keys.",
     ),
@@ -72,7 +72,6 @@ def check_transaction(
     for index, (key, operation) in enumerate(operations):
         if key not in sizes:
             sizes[key] = stored_size(key)
-            used["stored"] += sizes[key]
         match operation.action:
             case GetAction():
                 used["read"] += sizes[key]

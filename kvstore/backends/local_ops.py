@@ -8,7 +8,6 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache
 from typing import Any, NamedTuple
 
 import msgspec
@@ -31,6 +30,8 @@ from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
 
+_CACHED_BYTES_MAX = 16 << 20
+"""A transaction keeps this many bytes of its keys' current values in memory, and reads the other values twice."""
 _ABSENT = Record(LOWEST_BALLOT, LOWEST_BALLOT, False, None)
 """The placeholder record for a key that does not exist.
 
@@ -218,7 +219,19 @@ def evaluate(operations: Sequence[ValidatedOp], view: ReadView) -> tuple[list[An
             if isinstance(result, KvstoreError):
                 return [_with_location(result, location)], {}
             return [result], {} if record is None else {key: record}
-    stored = cache(lambda key: view.record(key) or _ABSENT)
+    cached: dict[bytes, Record] = {}
+    cached_bytes = 0
+
+    def stored(key: bytes) -> Record:
+        nonlocal cached_bytes
+        record = cached.get(key)
+        if record is None:
+            record = view.record(key) or _ABSENT
+            if cached_bytes < _CACHED_BYTES_MAX:
+                cached[key] = record
+                cached_bytes += len(record.value or b"")
+        return record
+
     checked = size_limits.check_transaction(
         (operation[:2] for operation in operations), lambda key: len(stored(key).value or b"")
     )

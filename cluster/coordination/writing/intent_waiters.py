@@ -47,6 +47,8 @@ class IntentWaitQueue(HasDeadline):
         self.holder: TxnAttempt | None = None
         """The transaction attempt that has locked the key."""
         self.held_since_s = 0.0
+        self.held_bytes = 0
+        """The size of the holder's intent, which contains the key's old and new value."""
         self.waiting: deque[PendingWrite] = deque()
 
     def expire(self, now_s: float) -> None:
@@ -130,7 +132,7 @@ class IntentWaitQueues:
         """
         intent = intent_of(record)
         queue = self.by_key.get(key)
-        if intent is None:
+        if record is None or intent is None:
             if queue is not None and (queue.holder is not None or type(change) is WriteIntent):
                 self.wake_next(queue)
             return
@@ -139,6 +141,7 @@ class IntentWaitQueues:
             self.context.deadlines.add(queue)
         if queue.holder != intent.attempt:
             queue.holder = intent.attempt
+            queue.held_bytes = len(record.value or b"")
             queue.held_since_s = self.context.clock.monotonic_s()
             queue.slow_after_s = queue.held_since_s + (INTENT_CHECK_INTERVAL_S if is_new else 0)
             if intent.attempt.has_priority:

@@ -45,7 +45,8 @@ def peak_mib(node: ClusterHarness) -> int:
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
 def test_requests_load_only_a_few_large_values_at_a_time(node: ClusterHarness) -> None:
     before = peak_mib(node)
-    assert call(node, "POST", "/v1/txn", [{"op": "touch", "key": key, "ttl": "1h"} for key in KEYS]).status == 413
+    deletes = [{"op": "delete", "key": key} for key in KEYS[:14]]
+    assert call(node, "POST", "/v1/txn", [*deletes, {"op": "touch", "key": "missing", "ttl": "1h"}]).status == 404
     results = call(node, "POST", "/v1/batch", [{"op": "get", "key": key} for key in [*KEYS, "absent"]]).json()[
         "results"
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent, TxnAttempt, TxnRecord
+from kvstore.cluster.model.intents import BUSY, CommitOrAbort, ResolveIntent, TxnAttempt, TxnRecord
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
@@ -37,6 +37,11 @@ async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
 _original_lock_all = Transaction._lock_all
 
 
+async def _confirm_last_group(self: Transaction) -> object:
+    *_, keys = self._in_groups(self.intents)
+    return None if await self._are_still_locked(keys) else BUSY
+
+
 async def _presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> None:
     await propose([(key, ResolveIntent(attempt))])
 
@@ -48,6 +53,7 @@ async def _close_at_once(self: Transaction) -> None:
 MUTANTS = {
     "a read lock is dropped early": (Transaction, "_lock_all", _drop_read_locks),
     "intents are not confirmed": (Transaction, "confirm", _confirm_nothing),
+    "only the last group of intents is confirmed": (Transaction, "confirm", _confirm_last_group),
     "the decision is closed before the late unlock": (Transaction, "finish", _close_at_once),
     "the decision is forgotten with its coordinator": (transaction, "resolve", _presume_abort),
     "the decision expires while it is needed": (

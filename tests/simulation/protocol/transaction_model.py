@@ -116,7 +116,8 @@ class TransactionModel:
         self.calls.append(call)
         for _ in range(self.random.randint(1, 2)):
             attempt = TxnAttempt(label, self.next_tick(), 0, self.now_ms)
-            request = TransactionRequest(operations, 0, 1.0, TxnIdempotencyKey(label, b""))
+            sizes = {key: self.random.choice([0, 0, transaction.GROUP_BYTES_MAX]) for key in KEYS}
+            request = TransactionRequest(operations, 0, 1.0, TxnIdempotencyKey(label, b""), stored_sizes=sizes)
             self.advance(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
 
     async def check(self, locked: Mapping[bytes, ReadBackResult]) -> bool:

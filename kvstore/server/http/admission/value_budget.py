@@ -42,6 +42,11 @@ SMALL_BYTES = 16 << 10
 """A request whose values total at most this size does not need to reserve memory. Only the number of such requests is
 limited.
 """
+UNVERIFIED_BYTES_MAX = 32 << 20
+"""If a transaction's keys could hold more than this, their sizes are read from a majority of replicas.
+
+This node's own replica may be behind, and a transaction that trusted it could load all the values at once.
+"""
 WAIT_SHARE = 0.7
 """The fraction of its timeout that a request may spend waiting to reserve memory for its values."""
 LOOKUP_SHARE = 0.25
@@ -115,10 +120,11 @@ class ValueBudget:
 
     async def reserve_transaction(
         self, context: BudgetedRequest, edits: Edits, once: TxnIdempotencyKey | None
-    ) -> tuple[OperationFailed | None, float]:
+    ) -> tuple[OperationFailed | None, Sizes, float]:
         """Reserve memory for a transaction.
 
-        Return the operation that exceeds a size limit, if any, and the seconds left of the request's timeout.
+        Return the operation that exceeds a size limit, if any, the stored size of each key if the sizes had to be
+        looked up, and the seconds left of the request's timeout.
         """
         began_s = monotonic()
         sent = bytes_sent(edit for _, edit in edits)
@@ -129,24 +135,26 @@ class ValueBudget:
             record = once.record_key(min(key for key, _ in edits), self._view.topology.partitions)
             sent += (await self._sizes(context, (record,)))[record]
         if len(edits) == 1:
-            return None, await self.reserve_key(context, edits[0][0], sent)
+            return None, {}, await self.reserve_key(context, edits[0][0], sent)
         known = {key: self._backend.known_size(key) for key, _ in edits}
-        may_exceed = isinstance(check_transaction(edits, lambda _: self._value_bytes_max), OperationFailed)
+        may_exceed = len(known) * self._value_bytes_max > UNVERIFIED_BYTES_MAX or isinstance(
+            check_transaction(edits, lambda _: self._value_bytes_max), OperationFailed
+        )
         unknown = list(known.values()).count(None)
         if (
             unknown
             and not may_exceed
             and self._try_reserve_bytes(context, sent + sum(filter(None, known.values())), unknown)
         ):
-            return None, context.params.timeout_s
+            return None, {}, context.params.timeout_s
         sizes = await self._sizes(context, known, quorum=may_exceed)
         read = check_transaction(edits, sizes.__getitem__)
         if isinstance(read, OperationFailed):
             sizes = await self._live_sizes(context, known, began_s)
             read = check_transaction(edits, sizes.__getitem__)
         if isinstance(read, OperationFailed):
-            return read, _left_s(context, began_s)
-        return None, await self.reserve(context, sent + max(read, sum(sizes.values())), began_s)
+            return read, sizes, _left_s(context, began_s)
+        return None, sizes, await self.reserve(context, sent + max(read, sum(sizes.values())), began_s)
 
     async def reserve(self, context: BudgetedRequest, size: int, began_s: float | None = None) -> float:
         """Reserve `size` bytes of memory for a request, waiting if necessary.

@@ -225,9 +225,14 @@ async def transact(
     if context.is_replay_only:
         outcome = await atomic_writes.read(context, min(key for key, _ in edits))
     else:
-        too_large, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
+        too_large, sizes, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
         request = TransactionRequest(
-            edits, params.writes_needed, min(left_s, timeout_s), idempotency_key, rejection=too_large
+            edits,
+            params.writes_needed,
+            min(left_s, timeout_s),
+            idempotency_key,
+            rejection=too_large,
+            stored_sizes=sizes,
         )
         context.traced_keys = chain((key for key, _ in edits), request.record_keys)
         outcome = await context.service.backend.transact(request)

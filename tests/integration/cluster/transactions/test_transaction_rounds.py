@@ -11,7 +11,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import ReadOk
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, PrepareMany, ReadRecord
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, IsTxnRunning, PrepareMany, ReadRecord
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.storage.ballot import NONE
@@ -122,3 +122,15 @@ async def test_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_intent
     assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert done
     assert [(await cluster.get(1, key)).record.value for key in keys] == [b"new", b"new"]
+
+
+async def test_transaction_with_a_slow_coordinator_is_aborted_only_when_a_request_waits_for_its_key() -> None:
+    cluster, keys = await with_two_keys()
+    (remote_key,) = keys_with_same_replicas(cluster, 1, primary=1)
+    cluster.network.add_rule(Delivery.DELIVERED, IsTxnRunning, reply_delay_s=1.0)
+    hold_back(cluster, CommitOrAbort)
+    writing = asyncio.ensure_future(write_new(cluster, keys))
+    await asyncio.sleep(2.0)  # The clock is virtual.
+    assert cluster.nodes[1].transactions.resolved == 0
+    assert (await cluster.get(1, remote_key, timeout_s=2.0)).record.value == b"old"
+    writing.cancel()
