@@ -65,7 +65,8 @@ class Change(NamedTuple):
     before: Cell | None = None
     """The key's previous value and revision, or None if the key did not exist before the change.
 
-    If an engine never fills in this field, a watch has to list its keys again whenever it reconnects or resumes.
+    An engine may leave this field out. A watch then reads the previous value itself, unless the engine has the
+    attribute `reports_previous_values = True`.
     """
 
 

@@ -67,6 +67,7 @@ class Etcd:
     The Engine protocol documents each method in full.
     """
 
+    reports_previous_values = True
     writes_max = 128
     bytes_max = 1 << 20
 

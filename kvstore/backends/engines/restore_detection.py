@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
-from kvstore.backends.engines.engine import Change, Compacted, Found
+from kvstore.backends.engines.engine import Cell, Change, Compacted, Found
 
 
 class PrefixFingerprint(NamedTuple):
@@ -75,6 +75,26 @@ async def read_fingerprint(call: EngineCall, prefix: bytes, revision: int) -> Pr
                 for cell in (await _read_history(call, call.engine.read, newest, at=revision)).cells:
                     values_hash ^= _value_hash(cell.key, cell.value)
     return PrefixFingerprint(revision, keys_hash, values_hash)
+
+
+async def with_previous_values(call: EngineCall, changes: list[Change]) -> list[Change]:
+    """Fill in `Change.before`, which the fingerprint needs, if the engine may have left it out.
+
+    `changes` must have every change to its keys since its first revision.
+    """
+    keys = list({change.key for change in changes if change.before is None})
+    if not keys or getattr(call.engine, "reports_previous_values", False) or changes[0].revision == 1:
+        return changes
+    try:
+        found = await _read_history(call, call.engine.read, keys, at=changes[0].revision - 1)
+    except Compacted:  # The fingerprint may now be wrong, which only makes the watch list its keys when it resumes.
+        return changes
+    cells: dict[bytes, Cell | None] = {cell.key: cell for cell in found.cells}
+    completed = []
+    for change in changes:
+        completed.append(change._replace(before=change.before or cells.get(change.key)))
+        cells[change.key] = None if change.value is None else Cell(change.key, change.value, change.revision)
+    return completed
 
 
 async def _read_history(

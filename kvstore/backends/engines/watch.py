@@ -18,7 +18,7 @@ from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import BACKOFF, RETRYABLE_ERRORS, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Change, Compacted
 from kvstore.backends.engines.expiry import ExpiryTracker
-from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint
+from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint, with_previous_values
 from kvstore.backends.events import Event, EventBatch
 from kvstore.errors import ReadFailed
 from kvstore.storage.ballot import version_text
@@ -123,7 +123,7 @@ class _Cursor:
     async def advance(self, batch: list[Change]) -> list[Event]:
         """Convert changes to events and move the cursor past them. The cursor does not move if the method raises."""
         call = self._call
-        visible = [change for change in batch if layout.is_visible(change.key)]
+        visible = await with_previous_values(call, [change for change in batch if layout.is_visible(change.key)])
         deleted = [(change.revision, change.before) for change in visible if change.value is None]
         leased = {revision: before.lease for revision, before in deleted if before and before.lease}
         is_expiry = await map_concurrently(

@@ -209,6 +209,9 @@ class History:
         """Return the operations of the given kinds."""
         return [operation for operation in self.operations if operation.kind in kinds]
 
+    of = of_kinds
+    """The name of `of_kinds` in version 0.1."""
+
     def by_key(self, *kinds: str) -> dict[str, list[Operation]]:
         """Return the operations of the given kinds, grouped by key."""
         keys: dict[str, list[Operation]] = {}
@@ -321,6 +324,9 @@ class HistoryBuilder:
     def in_flight_kind(self, process: Process) -> str | None:
         """Return the kind of the operation that `process` has in flight, or None if it has none."""
         return self._in_flight[process][1]["op"] if process in self._in_flight else None
+
+    in_flight = in_flight_kind
+    """The name of `in_flight_kind` in version 0.1."""
 
     def history(self, source: str = "", notes: Iterable[str] = ()) -> History:
         """Return the history built so far. Operations without a completion have the outcome unknown."""

@@ -1,0 +1,56 @@
+"""An engine that was written for version 0.1 still loads and works."""
+
+from __future__ import annotations
+
+import pytest
+from kvstore.client.over_http.connections import Connections
+from kvstore.engines.etcd import Etcd
+
+import kvstore
+from kvstore import addresses
+from tests.support.client_helpers import next_changes, next_events
+from tests.support.etcd import EtcdCluster
+
+
+class OldEngine(Etcd):
+    """Uses the imports and method names of version 0.1, and reports previous values only for deletions."""
+
+    reports_previous_values = False
+
+    def __init__(self, address):
+        super().__init__(address)
+        self.urls = [f"http://{addresses.Address(host, port)}" for host, port in address.members]
+        self.connections = Connections(self.urls, address.credentials)
+        self.connections.open()
+
+    async def ready(self):
+        response = await self.connections.ask(self.urls[0], "GET", "/version", 30, with_token=False)
+        assert b"etcdserver" in response.body
+        await super().ready()
+
+    async def close(self):
+        await self.connections.close()
+        await super().close()
+
+    async def changes(self, first, end, after):
+        async for changes in super().changes(first, end, after):
+            yield [change if change.value is None else change._replace(before=None) for change in changes]
+
+
+@pytest.mark.cluster
+def test_watch_on_an_old_engine_resumes_after_overwrites_without_a_reset(tmp_path, monkeypatch):
+    metadata = tmp_path / "kvstore_old-0.1.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: kvstore-old\nVersion: 0.1\n")
+    (metadata / "entry_points.txt").write_text(f"[kvstore.engines]\nold = {__name__}:OldEngine\n")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    with EtcdCluster(tmp_path, 1) as etcd, kvstore.connect(f"old://{etcd.hosts[0]}", timeout=30) as db:
+        db.put("a/1", "first")
+        with db.watch("a/") as watch:
+            for value in ("second", "third"):
+                db.put("a/1", value)
+                (last,) = next_events(watch)
+        db.put("a/2", "")
+        with db.watch("a/", after=last.id) as watch:
+            assert (next_changes(watch), watch.resets) == ({("put", "a/2")}, 0)
