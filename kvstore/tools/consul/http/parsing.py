@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 
 from kvstore.tools.consul.errors import GatewayError
-from kvstore.tools.consul.store.entries import SESSION_ID, UINT64_MAX
+from kvstore.tools.consul.store.entries import UINT64_MAX
 
 BODY_BYTES_MAX = 512 << 10
 """Consul's limit for a value and for a transaction. OpenTofu splits a larger state into chunks of this size."""
@@ -67,11 +67,15 @@ def duration_ns(name: str, text: str) -> int:
 
 
 def session_id(text: str) -> str:
-    """Return the id of a session in lower case. Raise GatewayError if it is not a UUID."""
+    """Return the id of a session in lower case. Raise GatewayError if Consul would not look it up.
+
+    Consul accepts 36 characters that are pairs of hexadecimal digits once up to four hyphens are removed.
+    """
     if not text:
         raise GatewayError(400, "Missing session")
-    if not re.fullmatch(SESSION_ID, text.lower()):
-        raise GatewayError(500, f"invalid session {text!a:.60}: a session id must be a UUID of 36 characters.")
+    if not re.fullmatch("[0-9a-fA-F-]{36}", text) or text.count("-") not in (0, 2, 4):
+        example = "adf4238a-882b-9ddc-4a9d-5b6758e4159e"
+        raise GatewayError(500, f"invalid session {text!a:.60}: a session id must be a UUID such as {example}.")
     return text.lower()
 
 

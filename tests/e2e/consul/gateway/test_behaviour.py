@@ -84,6 +84,15 @@ def test_an_expired_session_loses_all_its_keys_although_nobody_reads_them(gatewa
     assert gateway.put(f"kv/{keys[0]}?acquire={gateway.new_session()}") is False
 
 
+@pytest.mark.parametrize("session", ["a" * 36, "0A" * 17 + "--", "00000000-0000-0000-0000-000000000000"])
+def test_a_placeholder_session_id_is_an_unknown_session(gateway, folder, session):
+    assert gateway.get(f"session/info/{session}").json() == []
+    assert gateway.send("PUT", f"session/renew/{session}").status == 404
+    assert gateway.put(f"session/destroy/{session}") is True
+    assert gateway.put(f"kv/{folder}key?release={session}") is False
+    assert gateway.send("PUT", f"kv/{folder}key?acquire={session}").body.startswith(b"invalid session")
+
+
 def test_a_session_lives_twice_its_ttl_plus_the_clock_allowance(endpoints, client):
     with GatewayProcess(endpoints, "--clock-allowance", "1h") as gateway:
         session = gateway.new_session(TTL="2h")
