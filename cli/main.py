@@ -10,6 +10,7 @@ from kvstore.cli.common import signals
 with signals.handling_signals():  # The user may press Ctrl-C during these imports.
     import gc
     import importlib
+    import inspect
     import keyword
     import os
     import sys
@@ -98,6 +99,19 @@ class LazyGroup(click.Group):
         if cmd_name in POSIX_ONLY and not IS_POSIX:
             return _windows_stub(cmd_name)
         return _import_command(cmd_name)
+
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the summary and the commands first, and the options and the rest of the description after them."""
+        summary, _, details = inspect.cleandoc(self.help or "").partition("\n\n")
+        self.format_usage(ctx, formatter)
+        formatter.write_paragraph()
+        with formatter.indentation():
+            formatter.write_text(summary)
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
+        formatter.write_paragraph()
+        with formatter.indentation():
+            formatter.write_text(details)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
