@@ -185,7 +185,8 @@ $(VENV)/.made:
 
 # Installs only the runtime dependencies, so that the first `make run` is quick.
 $(VENV)/.runs: $(VENV)/.made pyproject.toml constraints.txt
-	$(PIP) install --quiet -c constraints.txt -e .
+	@echo "installing kvstore and its dependencies in $(VENV), which can take a minute"
+	@$(PIP) install -c constraints.txt -e .
 	@touch $@
 
 # `pip install --group` requires pip 25.1. pip would compile the packages on one core, so compileall does it on all
