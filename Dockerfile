@@ -1,7 +1,8 @@
 # Builds the node image and the load test image. Neither contains a compiler or pip's cache, and both can run with a
 # read-only root file system.
 #
-#     docker build --target runtime -t kvstore:local .
+#     docker build -t kvstore:local .
+#     docker build --target loadtest -t kvstore-loadtest:local .
 #
 # PYTHON_IMAGE is the base image of all stages. The PIP_* arguments are for networks that need their own package index,
 # and only the builder stages see them. See docs/guides/containers.md. BuildKit is not required.
@@ -28,9 +29,6 @@ COPY kvstore kvstore
 COPY cli cli
 RUN pip install --no-deps . && pip check
 
-FROM builder AS loadtest-builder
-RUN pip install -c constraints.txt locust && pip check
-
 # -- runtime: the node
 FROM ${PYTHON_IMAGE} AS runtime
 # The user is numeric, so that a container runtime can verify that it is not root without reading /etc/passwd. A new
@@ -52,6 +50,9 @@ ENTRYPOINT ["kvstore"]
 CMD ["serve"]
 
 # -- loadtest: the runtime image plus Locust and the load test
+FROM builder AS loadtest-builder
+RUN pip install -c constraints.txt locust && pip check
+
 FROM runtime AS loadtest
 COPY --from=loadtest-builder /opt/kvstore /opt/kvstore
 COPY loadtests /opt/loadtest/loadtests
@@ -59,3 +60,6 @@ WORKDIR /opt/loadtest
 HEALTHCHECK NONE
 ENTRYPOINT ["locust", "-f", "loadtests/locustfile.py"]
 CMD []
+
+# -- default: the node again, because a build without --target builds the last stage
+FROM runtime AS default

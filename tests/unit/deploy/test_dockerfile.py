@@ -15,6 +15,10 @@ def test_all_stages_derive_from_the_configurable_base_image() -> None:
     assert bases - STAGES.keys() == {"${PYTHON_IMAGE}"}
 
 
+def test_a_build_without_a_target_gives_the_node_image() -> None:
+    assert [*STAGES.values()][-1] == ("runtime", [])
+
+
 def test_final_images_run_as_a_numeric_non_root_user() -> None:
     for stage in ("runtime", "loadtest"):
         users: list[str] = []
