@@ -49,8 +49,12 @@ spec:
   serviceName: kvstore-nodes
   # The first node cannot become ready alone, so the default policy would never start the second one.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
-  # In a rolling update, a restarted node gets this long to catch up before the next node stops.
+  # With Parallel, a RollingUpdate stops kvstore-2 even while kvstore-0 is unready, which loses the majority. So
+  # applying this file restarts no pod. Run rollout.py afterwards, which respects the disruption budget. The null
+  # removes the settings of a RollingUpdate from an existing StatefulSet.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  # Kubernetes counts a pod as available once it has been ready for this long, and rollout.py waits for that before it
+  # stops the next pod. The disruption budget, and so `kubectl drain`, does not wait.
   minReadySeconds: 10
   selector:
     matchLabels: {app.kubernetes.io/name: kvstore}

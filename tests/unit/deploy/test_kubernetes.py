@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import runpy
 from typing import Any
 
 import pytest
@@ -80,3 +81,32 @@ def test_node_has_time_to_finish_its_requests_before_it_is_killed() -> None:
 
     assert drain_s is not None
     assert POD["terminationGracePeriodSeconds"] > int(delay_s) + float(drain_s)
+
+
+@pytest.mark.parametrize(
+    ("states", "available", "step"),
+    [
+        (["old", "old", "old"], 3, ("restart", "kvstore-2")),
+        (["old unready", "old", "old"], 2, ("restart", "kvstore-0")),
+        (["old", "old", "new unready"], 2, ("wait", "kvstore-2 to become ready")),
+        (["old unready", "old", "old unready"], 1, ("wait", "kvstore-0, kvstore-2 to become ready")),
+        (["old", "old", "old stopping"], 3, ("wait", "kvstore-2 to become ready")),
+        (["old", "old"], 3, ("wait", "kvstore-2 to become ready")),
+        (["old", "old", "new"], 2, ("wait", "all pods to stay ready for minReadySeconds")),
+        (["new", "new", "new"], 3, ("done", "")),
+    ],
+)
+def test_an_update_stops_no_pod_while_another_is_unready(states, available, step) -> None:
+    next_step = runpy.run_path(str(DEPLOY / "kubernetes/rollout.py"))["next_step"]
+    status = {"observedGeneration": 2, "updateRevision": "new", "availableReplicas": available}
+    pods = [
+        {
+            "metadata": {"name": f"kvstore-{number}", "labels": {"controller-revision-hash": state[:3]}}
+            | ({"deletionTimestamp": "2030-01-01T00:00:00Z"} if "stopping" in state else {}),
+            "status": {"conditions": [{"type": "Ready", "status": str("unready" not in state)}]},
+        }
+        for number, state in enumerate(states)
+    ]
+
+    assert STATEFUL_SET["updateStrategy"]["type"] == "OnDelete"
+    assert next_step({"metadata": {"generation": 2}, "spec": STATEFUL_SET, "status": status}, pods) == step

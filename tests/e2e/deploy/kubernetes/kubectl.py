@@ -5,18 +5,16 @@ It contacts no Kubernetes cluster. Its state is in the directory that LOCAL_KUBE
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
 import sys
-import time
 from pathlib import Path
 
 from tests.e2e.deploy.kubernetes.pods import Namespace
 
 PROBES = ("startupProbe", "livenessProbe", "readinessProbe")
-READY_TIMEOUT_S = 90
-"""This is long enough for a loaded machine, and short enough to report the pod's log before the test times out."""
 
 
 def create_secret(namespace: Namespace, name: str, options: list[str]) -> None:
@@ -41,7 +39,7 @@ def apply(namespace: Namespace, file: Path) -> None:
     wanted = set(pod_names(namespace, stateful_set))
     existing = {directory.name for directory in namespace.directory.glob("pods/*")}
     for name in sorted(wanted - existing):
-        namespace.pod(name).start()
+        start_pod(namespace, name)
     for name in existing - wanted:
         namespace.pod(name).stop()
 
@@ -52,14 +50,36 @@ def pod_names(namespace: Namespace, stateful_set: str) -> list[str]:
     return [f"{stateful_set}-{number}" for number in range(replicas)]
 
 
-def wait_for_rollout(namespace: Namespace, stateful_set: str) -> None:
-    """Wait until every pod passes all its probes. Exit with the log of a pod that has stopped or stays unready."""
-    deadline = time.monotonic() + READY_TIMEOUT_S
-    for pod in map(namespace.pod, pod_names(namespace, stateful_set)):
-        while not all(map(pod.passes, PROBES)):
-            if not pod.is_running() or time.monotonic() > deadline:
-                sys.exit(f"{pod.name} did not become ready:\n{pod.log.read_text()}")
-            time.sleep(0.1)
+def revision(namespace: Namespace) -> str:
+    """Return a hash of the StatefulSet's pod template."""
+    template = namespace.load("StatefulSet", "kvstore")["spec"]["template"]
+    return hashlib.sha256(json.dumps(template).encode()).hexdigest()
+
+
+def start_pod(namespace: Namespace, name: str) -> None:
+    """Start a pod from the current template, and label it with the template's revision."""
+    namespace.store(
+        {"kind": "Pod", "metadata": {"name": name, "labels": {"controller-revision-hash": revision(namespace)}}}
+    )
+    namespace.pod(name).start()
+
+
+def get_pods(namespace: Namespace) -> list[dict]:
+    """Return the pods, which are ready if they pass all their probes. Exit with the log of a pod that has stopped."""
+    items = []
+    for pod in map(namespace.pod, pod_names(namespace, "kvstore")):
+        if not pod.is_running():
+            sys.exit(f"{pod.name} has stopped:\n{pod.log.read_text()}")
+        ready = {"type": "Ready", "status": str(all(map(pod.passes, PROBES)))}
+        items.append(namespace.load("Pod", pod.name) | {"status": {"conditions": [ready]}})
+    return items
+
+
+def get_stateful_set(namespace: Namespace) -> dict:
+    """Return the StatefulSet. Its status does not make anyone wait for `minReadySeconds`."""
+    spec = namespace.load("StatefulSet", "kvstore")["spec"]
+    status = {"observedGeneration": 1, "updateRevision": revision(namespace), "availableReplicas": spec["replicas"]}
+    return {"metadata": {"generation": 1}, "spec": spec, "status": status}
 
 
 def delete_claim(namespace: Namespace, name: str) -> None:
@@ -77,7 +97,7 @@ def delete_pod(namespace: Namespace, name: str) -> None:
     for marker in namespace.directory.glob(f"claims/*-{name}.terminating"):
         shutil.rmtree(marker.with_suffix(""))
         marker.unlink()
-    pod.start()
+    start_pod(namespace, name)
 
 
 def run(namespace: Namespace, arguments: list[str]) -> None:
@@ -89,8 +109,12 @@ def run(namespace: Namespace, arguments: list[str]) -> None:
             namespace.store(json.load(sys.stdin))
         case ["apply", "-f", file]:
             apply(namespace, Path(file))
-        case ["rollout", "status", target]:
-            wait_for_rollout(namespace, target.removeprefix("statefulset/"))
+        case ["get", "statefulset", "kvstore", "-o", "json"]:
+            print(json.dumps(get_stateful_set(namespace)))
+        case ["get", "pods", "-l", "app.kubernetes.io/name=kvstore", "-o", "json"]:
+            print(json.dumps({"items": get_pods(namespace)}))
+        case ["create", "--raw", path, "-f", "-"] if path.endswith("/eviction"):
+            delete_pod(namespace, json.load(sys.stdin)["metadata"]["name"])
         case ["exec", name, "--", *command]:
             os.execvpe(command[0], command, namespace.pod(name).environment())
         case ["delete", "pvc", name] | ["delete", "pvc", name, "--wait=false"]:

@@ -118,7 +118,9 @@ def test_guide_starts_restarts_grows_repairs_and_shrinks_a_cluster(reader: Reade
     assert reader.get("kvstore-0", "/v1/kv/other")[0] == 403
 
     old_address = reader.pod("kvstore-2").ip
-    reader.follow("Restart or upgrade")
+    reader.shell("sed -i s/kvstore:test/kvstore:next/ $DIR/kvstore.yml")
+    restarted = re.findall(r"restarting (\S+)", reader.follow("Restart or upgrade"))
+    assert restarted == ["kvstore-2", "kvstore-1", "kvstore-0"]
     assert reader.pod("kvstore-2").ip != old_address
     assert reader.get("kvstore-2", greeting) == (200, b"hello")
 
