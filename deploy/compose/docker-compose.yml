@@ -97,6 +97,8 @@ services:
       KVSTORE_ENDPOINTS: https://n1:7001,https://n2:7001,https://n3:7001
       KVSTORE_CA: /keys/ca.pem
       KVSTORE_TOKEN_FILE: /keys/backup.token
+      # The count keeps the last backups from being deleted after a long outage.
+      KVSTORE_KEEP_DAYS: ${KEEP_DAYS:-7}
       KVSTORE_KEEP: ${KEEP_DAYS:-7}
     healthcheck:
       test: find /data -name 'kvstore-*.kvbackup' -mtime -2 | grep -q .

@@ -35,6 +35,7 @@ INTERVAL = ParsedType("duration", parse_duration)
     help="Write a timestamped backup into this directory, and delete old backups there.",
 )
 @option("--keep", type=click.IntRange(1), help=f"Number of backups to keep with --to. [default: {DEFAULT_KEEP}]")
+@option("--keep-days", type=click.IntRange(1), help="With --to, also keep every backup of this many last days.")
 @option("--every", type=INTERVAL, help="With --to, keep running and take a backup at this interval, such as 6h or 1d.")
 @encryption_key_option
 @common_options
@@ -45,6 +46,7 @@ def backup_command(
     since: Path | None,
     to: Path | None,
     keep: int | None,
+    keep_days: int | None,
     every: float | None,
     encryption_key_file: str | None,
 ) -> None:
@@ -73,16 +75,16 @@ def backup_command(
         for word in words[1:]:
             check.check_backup(Path(str(_EXISTING_PATH.convert(word, None, None))), key, options.output)
     elif to is not None and not words:
-        take_backup = partial(save.save_to_directory, options, to, keep or DEFAULT_KEEP, since, key)
+        take_backup = partial(save.save_to_directory, options, to, keep or DEFAULT_KEEP, keep_days or 0, since, key)
         if every is None:
             take_backup()
         else:
             save.repeat_forever(take_backup, to, every, key)
     elif len(words) != 1 or words[0] in ("check", "-") or to is not None:
         raise click.UsageError("Give either one FILE or --to DIR. To verify a backup, run `kvstore backup check FILE`.")
-    elif keep is not None or every is not None or Path(words[0]).is_dir() or words[0].endswith("/"):
+    elif keep or keep_days or every is not None or Path(words[0]).is_dir() or words[0].endswith("/"):
         raise click.UsageError(
-            "To back up into a directory, or to use --keep or --every, give --to DIR instead of FILE."
+            "To back up into a directory, or to use --keep, --keep-days or --every, give --to DIR instead of FILE."
         )
     elif not (path := Path(words[0]).expanduser()).parent.is_dir():
         raise click.UsageError(f"The directory {path.parent} does not exist; create it first.")

@@ -33,9 +33,9 @@ def save_to_file(options: CliOptions, path: Path, since: Path | None, key: Encry
 
 
 def save_to_directory(
-    options: CliOptions, directory: Path, keep: int, since: Path | None, key: EncryptionKey | None
+    options: CliOptions, directory: Path, keep: int, keep_days: int, since: Path | None, key: EncryptionKey | None
 ) -> None:
-    """Save a timestamped backup in a directory, delete backups beyond the newest `keep`, and print a summary.
+    """Save a timestamped backup in a directory, delete old backups as rotation.rotate() describes, and print a summary.
 
     If the backup fails, this raises CommandFailed or KvstoreError and deletes no old backup.
     """
@@ -49,7 +49,7 @@ def save_to_directory(
                 backup = save(since if rotation.can_build_on(directory, keep, key) else None)
             except BaseFromOtherCluster:  # Scheduled backups must continue after a restore into a new cluster.
                 backup = save(None)
-        removed = rotation.rotate(directory, backup, keep, key)
+        removed = rotation.rotate(directory, backup, keep, key, keep_days)
         if kept := rotation.with_other_key(directory, key):
             note(
                 f"kvstore: backups that are encrypted with another key are never deleted; {directory} has "

@@ -20,6 +20,7 @@ from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import PARTIAL_SUFFIX, SUFFIX, Backup, BackupError, KeyMismatch
 
 PATTERN = f"kvstore-*Z{SUFFIX}"
+DAY_MS = 86_400_000
 
 
 def file_name(moment_ms: int) -> str:
@@ -87,8 +88,10 @@ def can_build_on(directory: Path, keep: int, key: EncryptionKey | None = None) -
     return len(chain) < min(keep, LENGTH_MAX)
 
 
-def rotate(directory: Path, newest: Backup, keep: int, key: EncryptionKey | None = None) -> list[Path]:
-    """Delete all but the newest `keep` backups, and return the deleted paths.
+def rotate(
+    directory: Path, newest: Backup, keep: int, key: EncryptionKey | None = None, keep_days: int = 0
+) -> list[Path]:
+    """Delete all but the newest `keep` backups and those of the last `keep_days` days, and return the deleted paths.
 
     A backup is kept as long as another backup in the directory builds on it. Encrypted backups that `key` does not
     open are neither deleted nor counted. Raises OSError.
@@ -107,6 +110,8 @@ def rotate(directory: Path, newest: Backup, keep: int, key: EncryptionKey | None
         own = [backup for backup in own if _is_empty(backup, key)]
     removed = []
     for old in own[::-1][keep - 1 :]:
+        if keep_days and newest.header.moment_ms - old.header.moment_ms < keep_days * DAY_MS:
+            continue
         if all(backup.header.base != old.header.name for backup in (*others, newest)):
             old.path.unlink()
             others.remove(old)

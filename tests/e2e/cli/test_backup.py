@@ -27,6 +27,7 @@ from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.ballot import ballot_of, unix_ms_of, version_text
 from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.file import Backup, BackupHeader, BackupWriter
+from kvstore.tools.backup.rotation import file_name
 from kvstore.tools.backup.snapshot_client import SnapshotDownload, restore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -253,6 +254,24 @@ def test_scheduled_backups_rotate_and_leave_other_files_alone(single_node: Clust
     assert len(set(directory.iterdir()) - {base, directory / "mine", directory / "notes"}) == 2
     assert load_chain([directory / "mine"])[0].path == base
     assert Cli([])("backup", "check", str(directory)).json()["moment"] == newest["moment"]
+
+
+def test_keep_days_keeps_every_recent_backup_and_keep_is_the_minimum(
+    single_node: ClusterHarness, tmp_path: Path
+) -> None:
+    cli = Cli(single_node.endpoints)
+    cli("put", "k", "v")
+    header = load_chain([Path(cli("backup", "--to", str(tmp_path)).json()["file"])])[0].header
+    moments = [header.moment_ms - hours * 3_600_000 for hours in (1, 2, 47, 49, 100)]
+    for moment_ms in moments:
+        with BackupWriter(
+            tmp_path / file_name(moment_ms), BackupHeader(str(moment_ms), moment_ms, header.cluster_id)
+        ) as writer:
+            writer.finish()
+
+    for keep, removed_ms in (("6", moments[4]), ("2", moments[3])):
+        report = cli("backup", "--to", str(tmp_path), "--keep-days", "2", "--keep", keep).json()
+        assert report["removed"] == [file_name(removed_ms)]
 
 
 def test_backup_directory_limits_chains_keeps_data_after_an_empty_backup_and_reports_corruption(
