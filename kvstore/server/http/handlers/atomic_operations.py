@@ -226,16 +226,18 @@ async def transact(
         outcome = await atomic_writes.read(context, min(key for key, _ in edits))
     else:
         too_large, sizes, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
+        began_s = monotonic()
+        recorded = await atomic_writes.read_if_likely_retry(context, edits) if idempotency_key else None
         request = TransactionRequest(
             edits,
             params.writes_needed,
-            min(left_s, timeout_s),
+            min(left_s, timeout_s) - (monotonic() - began_s),
             idempotency_key,
             rejection=too_large,
             stored_sizes=sizes,
         )
         context.traced_keys = chain((key for key, _ in edits), request.record_keys)
-        outcome = await context.service.backend.transact(request)
+        outcome = recorded or await context.service.backend.transact(request)
     if isinstance(outcome, TxnKeyReused):
         assert fingerprints is not None
         outcome = atomic_writes.replay(context, outcome, fingerprints, len(edits))

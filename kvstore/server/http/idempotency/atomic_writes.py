@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from kvstore.api import request_ids
 from kvstore.api.idempotency import legacy
 from kvstore.api.idempotency.fingerprints import (
     FingerprintMatch,
@@ -20,12 +21,14 @@ from kvstore.cluster.model.intents import TxnApplied, txn_record_of
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.transactions.outcomes import TxnCompleted, TxnKeyReused
 from kvstore.server.http.idempotency import keys
-from kvstore.server.http.idempotency.replays import NoRecord, read_record
-from kvstore.server.http.parsing.conditions import Preconditions
+from kvstore.server.http.idempotency.replays import NoRecord, RecordUnreadable, read_record
+from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, Preconditions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
 
 Edits = Sequence[tuple[bytes, AtomicOperation]]
+RETRY_AGE_MS = 20
+"""A first attempt normally arrives sooner than this after its request id was created. A wrong guess costs one read."""
 
 
 def fingerprints_of_write(
@@ -75,6 +78,23 @@ async def read(context: RequestContext, first_key: bytes) -> TxnKeyReused:
         raise NoRecord
     context.has_idempotency_record = True
     return TxnKeyReused(stored, found.replicas)
+
+
+async def read_if_likely_retry(context: RequestContext, edits: Edits) -> TxnKeyReused | None:
+    """Return the stored outcome of a request whose request id is old enough to be a retry, or else None.
+
+    The transaction would find that outcome too, but only after it has locked its key. On a hot key, the retry would
+    also abort the batch of writes that it joins, and each of them would then need a transaction of its own.
+    """
+    request_id = request_ids.parse(context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"'), 0)
+    if request_id is None or context.service.wall_ms() - request_id.created_ms < RETRY_AGE_MS:
+        return None
+    if context.params.writes_needed > context.service.view.topology.majority:  # The record proves only a majority.
+        return None
+    try:
+        return await read(context, min(key for key, _ in edits))
+    except (NoRecord, RecordUnreadable):
+        return None
 
 
 def replay(context: RequestContext, found: TxnKeyReused, fingerprints: Fingerprints, edit_count: int) -> TxnCompleted:

@@ -10,6 +10,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 import kvstore
+from kvstore.api import request_ids
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListRequest, TimedOut, WriteRequest
 from kvstore.server.http.backend import await_outcome
@@ -39,6 +40,17 @@ async def test_default_client_write_is_replayed_when_its_response_is_lost(node: 
     assert retry.request_id == attempt.request_id
     assert result.version == first_version
     assert node.records[b"k"].value == b"second"
+
+
+async def test_retry_of_a_large_getset_is_answered_without_a_transaction(node: HttpNode) -> None:
+    created_ms = int((await node.request("GET", "/livez")).headers[request_ids.CLUSTER_TIME]) - 1_000
+    headers = {"Idempotency-Key": request_ids.to_idempotency_key(1, 0, created_ms, 0)}
+    await node.store(b"k", b"old")
+    first = await node.request("POST", "/v1/getset/k", data=b"new" * 100, headers=headers)
+    with patch.object(node.backend, "transact", side_effect=AssertionError("the retry would lock the key")):
+        retry = await node.request("POST", "/v1/getset/k", data=b"new" * 100, headers=headers)
+        other = await node.request("POST", "/v1/getset/k", data=b"other" * 100, headers=headers)
+    assert (first.json["old"]["value"], retry.json, other.status) == ("old", first.json, 422)
 
 
 async def test_idempotency_record_has_a_stable_key_and_fingerprint(node: HttpNode) -> None:
