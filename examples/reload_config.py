@@ -37,8 +37,10 @@ def main() -> None:
     with kvstore.connect(timeout=30) as client:
         client.put("shop/config/colour", "blue")
         operator = threading.Thread(target=operate, args=[client])
+        changes = settings(client, "shop/config/")
+        print("running with", next(changes))
         operator.start()
-        for current in settings(client, "shop/config/"):
+        for current in changes:
             print("running with", current)
             if current.get("colour") == "green" and "banner" not in current:
                 break

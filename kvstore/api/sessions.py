@@ -69,8 +69,12 @@ class SessionVersions:
             self._record_digest(digest, version)
 
     def _record_digest(self, digest: bytes, version: int) -> None:
-        if digest in self._by_digest or len(self._by_digest) < KEYS_MAX:
-            self._by_digest[digest] = max(version, self._by_digest.get(digest, NONE))
+        known = self._by_digest
+        if digest in known or len(known) < KEYS_MAX:
+            known.setdefault(digest, version)
+            # Threads may share a session. Python switches threads only at a call or a loop, so this step is atomic.
+            if version > known[digest]:  # noqa: PLR1730
+                known[digest] = version
 
 
 def version_lost_error(version: int) -> VersionLost:

@@ -11,11 +11,13 @@ import os
 import re
 import ssl
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Generic, TypeVar
+
+from kvstore.storage.interruptions import raise_if_interruption
 
 File = str | os.PathLike[str]
 T = TypeVar("T")
@@ -104,7 +106,10 @@ class Credentials:
         """Return the SSL context for HTTPS. Raise ValueError if the files are unusable and have never been loaded
         successfully.
         """
-        return self._context.current()
+        if not isinstance(context := self._context.current(), ssl.SSLContext):  # gevent has replaced the class since.
+            vars(self).pop("_context", None)
+            return self._context.current()
+        return context
 
     @cached_property
     def _token(self) -> _ReloadedFromFiles[str]:
@@ -148,10 +153,13 @@ class _ReloadedFromFiles(Generic[T]):
         self._value = load()
 
     def current(self) -> T:
-        with suppress(OSError, ValueError):
+        stamps = self._loaded_stamps
+        try:
             if (stamps := self._stamps()) != self._loaded_stamps:
-                self._loaded_stamps = stamps
                 self._value = self._load()
+        except (OSError, ValueError) as error:
+            raise_if_interruption(error)
+        self._loaded_stamps = stamps
         return self._value
 
     def _stamps(self) -> list[tuple[int, int, int]]:

@@ -11,7 +11,6 @@ includes self-renewing lock objects, value comparison, iteration over listings, 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextvars import ContextVar
 from typing import Any, Protocol, runtime_checkable
 
 from msgspec import Struct, UnsetType
@@ -33,8 +32,6 @@ WAIT_S_MAX = 600.0
 """The longest wait that a node accepts in one request, and the default wait of a lock."""
 TEMPORARY_ERRORS = (Unavailable, NoNodeReachable, OutcomeUnknown)
 """The errors that indicate an outage. A lock operation that failed with one of them may succeed later."""
-CALLER: ContextVar[object] = ContextVar("caller", default=None)
-"""Identifies the thread that is blocked in a call of the synchronous client. It is None for asynchronous calls."""
 
 
 class CallOptions(Struct, frozen=True):
@@ -247,6 +244,21 @@ class Store(Protocol):
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """Return the result of a vote, or None if no candidate has been proposed yet."""
+        ...
+
+
+class BlockingStore(Protocol):
+    """A backend that a synchronous client can call on the caller's thread, without an event loop.
+
+    Its methods for keys, listings, votes and lock information wait only through scheduling/waits.py, and work without
+    open(). Any number of threads may run them at once, beside an event loop and after a fork.
+    """
+
+    works_between_calls: bool
+    """Whether the store must also be open on an event loop, because it has work to do in the background."""
+
+    def close_blocking(self) -> None:
+        """Close the connections that blocking calls have used. A second call has no effect."""
         ...
 
 

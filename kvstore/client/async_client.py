@@ -25,6 +25,7 @@ from kvstore.backends.arguments import (
     to_wait_seconds,
 )
 from kvstore.backends.events import PutEvent, RemovalEvent
+from kvstore.backends.scheduling import waits
 from kvstore.backends.store import Store
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
 from kvstore.client.locks.lease_holder import AsyncLeaseHolder
@@ -366,7 +367,7 @@ class AsyncClient(AsyncKeys, AsyncBatches, AsyncPrefixes):
 
     # ---------------------------------------------------------------------------------------------------------------
 
-    def _is_open_on(self, loop: asyncio.AbstractEventLoop) -> bool:
+    def _is_open_on(self, loop: asyncio.AbstractEventLoop | None) -> bool:
         """Return True if the backend is open on the given event loop. Any thread may call this method."""
         opened_in = self._opened_in
         return opened_in is not None and opened_in[1] is loop and self._is_open and not self._is_closed
@@ -374,6 +375,8 @@ class AsyncClient(AsyncKeys, AsyncBatches, AsyncPrefixes):
     async def _open_store(self) -> Store:
         if self._is_closed:
             raise RuntimeError("The client is closed.")
+        if waits.is_blocking():  # A BlockingStore needs no opening.
+            return self._store
         loop = asyncio.get_running_loop()
         if self._opened_in is None or self._opened_in[1] is not loop:
             self._bind_to_loop(loop)

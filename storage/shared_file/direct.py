@@ -21,7 +21,6 @@ used only while both hold.
 
 from __future__ import annotations
 
-import _thread
 import os
 import sqlite3
 import sys
@@ -31,12 +30,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.storage.engine import StorageError
+from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
 from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 from kvstore.storage.shared_file.rows import decode_entry_row
 from kvstore.storage.sqlite.pragmas import apply_settings
 from kvstore.storage.sqlite.rows import SqlRow, decode_text
+from kvstore.storage.unpatched import NativeRLock
 
 READS_BEFORE_SNAPSHOT = 16
 """The reader starts to bypass SQLite's file locks only after this many reads have found the file unchanged.
@@ -81,7 +82,7 @@ class DirectReader:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self.guard = _thread.RLock()
+        self.guard = NativeRLock()
         """The lock held while a connection is in use. It is a native lock even under gevent, as its holder never
         yields.
         """
@@ -107,8 +108,7 @@ class DirectReader:
                 rows = self._read_locked(key, identity)
             return decode_entry_row(rows[0]) if rows else None
         except (sqlite3.Error, StorageError, OSError) as error:
-            if type(error) is TimeoutError and error.errno is None:  # A signal handler has raised it.
-                raise
+            raise_if_interruption(error)
             if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_BUSY:
                 self._disconnect()
             raise DirectReadDeclined from error

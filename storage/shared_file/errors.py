@@ -22,6 +22,11 @@ class FileBusy(StorageError):
     """Another process has locked the database file. Nothing was read or written, and the call may be retried."""
 
 
+def busy_in_this_process() -> FileBusy:
+    """Return the error for a call that did not get its turn among the calls of its own process."""
+    return FileBusy("timeout: other calls in this process kept the file busy. Nothing was read or written")
+
+
 class EntryCorrupt(StorageError):
     """The requested data in the database file is corrupt. Nothing was written."""
 

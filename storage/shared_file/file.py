@@ -8,29 +8,34 @@ Only SQLite may open the file, because closing any descriptor of a file releases
 
 from __future__ import annotations
 
+import math
 import os
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 from kvstore.storage.engine import CommitFailed, DataDirectoryUnusable, OutOfDiskSpace, StorageError
 from kvstore.storage.fsync import sync_parent_directories
+from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
 from kvstore.storage.shared_file.direct import DirectReadDeclined, DirectReader
-from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, FileUnusable
+from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, FileUnusable, busy_in_this_process
 from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import file_checksum
-from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
+from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction, WriteTransaction
 from kvstore.storage.sqlite.errors import MALFORMED_CODES
 from kvstore.storage.sqlite.pragmas import apply_settings
 from kvstore.storage.sqlite.rows import decode_text
+from kvstore.storage.unpatched import NativeRLock, unpatched
 
 T = TypeVar("T")
+Transaction = TypeVar("Transaction", bound=ReadTransaction)
 
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 IDENTIFY_ATTEMPTS_MAX = 40
@@ -46,8 +51,10 @@ class SharedFile:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         """Remember the path. The file is not opened until the first read or write."""
         self.path = os.path.abspath(os.fsdecode(path))
-        self.guard = threading.RLock()
-        """The lock that a thread holds while it uses the SQLite connection."""
+        self.guard = NativeRLock()
+        """The lock held while the connection is in use. It is a native lock even under gevent, as its holder never
+        yields.
+        """
         self._connection: sqlite3.Connection | None = None
         self._pid = os.getpid()
         self._identity: tuple[int, int] | None = None
@@ -67,36 +74,32 @@ class SharedFile:
             raise DirectReadDeclined
         return self._direct.entry(key, self._identity, may_queue)
 
-    def read(self, work: Callable[[ReadTransaction], T]) -> T:
+    def read(self, work: Callable[[ReadTransaction], T], timeout_s: float = math.inf) -> T:
         """Call `work` in a read transaction, which sees a consistent snapshot of the file, and return its result.
 
-        Raises FileBusy, FileUnusable, FileFailed or EntryCorrupt.
+        `timeout_s` limits the wait for other threads. Raises FileBusy, FileUnusable, FileFailed or EntryCorrupt.
         """
-        with self._locked_connection() as connection:
-            connection.execute("BEGIN")
-            try:
-                return work(ReadTransaction(connection))
-            finally:
-                _roll_back(connection)
+        return self._in_transaction(ReadTransaction, lambda _, transaction: work(transaction), timeout_s)
 
-    def write(self, work: Callable[[WriteTransaction], T]) -> T:
+    def write(self, work: Callable[[WriteTransaction], T], timeout_s: float = math.inf) -> T:
         """Call `work` in an exclusive write transaction, commit its changes durably, and return its result.
 
         `work` is called at most once. If it raises, its changes are rolled back. After FileBusy, FileUnusable,
         FileFailed, EntryCorrupt or OutOfDiskSpace, nothing was changed. After CommitFailed, the outcome is unknown.
+        After any other exception, the transaction's `commit_state` tells.
         """
-        with self._locked_connection() as connection:
-            connection.execute("BEGIN IMMEDIATE")
-            try:
-                self._check_journal_mode(connection)
-                transaction = WriteTransaction(connection)
-                result = work(transaction)
-                if transaction.is_dirty:
-                    transaction.finish()
-                    self._commit(connection)
-            finally:
-                _roll_back(connection)
-            return result
+        return self._in_transaction(WriteTransaction, partial(self._write, work), timeout_s)
+
+    def _write(
+        self, work: Callable[[WriteTransaction], T], connection: sqlite3.Connection, transaction: WriteTransaction
+    ) -> T:
+        self._check_journal_mode(connection)
+        result = work(transaction)
+        if transaction.is_dirty:
+            transaction.finish()
+            self._commit(connection, transaction)
+        transaction.commit_state = CommitState.COMMITTED
+        return result
 
     def close(self) -> None:
         """Wait for the current transaction, then close the file permanently. Safe to call twice."""
@@ -119,27 +122,56 @@ class SharedFile:
         A thread that does not exist in the child may still hold one of the locks.
         """
         if self._pid != os.getpid():
-            self.guard = threading.RLock()
+            self.guard = NativeRLock()
             self._direct.forget_connection()
             self._direct = DirectReader(self.path)
             self.forget_connection()
 
-    @contextmanager
-    def _locked_connection(self) -> Iterator[sqlite3.Connection]:
-        """Yield the connection for exclusive use by this thread, and translate SQLite errors into storage errors."""
+    def _in_transaction(
+        self, kind: type[Transaction], use: Callable[[sqlite3.Connection, Transaction], T], timeout_s: float
+    ) -> T:
+        """Call `use` in a transaction, with the connection reserved for this thread, and translate SQLite's errors."""
         self._reset_after_fork()
-        with self.guard:
+        guard = self.guard
+        try:  # The guard is acquired inside the try block, so that a signal handler's exception cannot leave it held.
+            if not guard.acquire(timeout=min(max(timeout_s, 0), threading.TIMEOUT_MAX)):
+                raise busy_in_this_process()
+            connection = transaction = None
             try:
-                yield self._ensure_connected()
-            except sqlite3.Error as error:
-                translated = self._translate_error(error)
-                if not isinstance(translated, FileBusy | OutOfDiskSpace):
-                    self._disconnect()  # The connection's state is unknown, so the next call opens a new one.
-                raise translated from error
+                connection = self._ensure_connected()
+                transaction = kind(connection)
+                connection.execute("BEGIN IMMEDIATE" if kind is WriteTransaction else "BEGIN")
+                result = use(connection, transaction)
+                _roll_back(connection)  # This is not in a `finally` clause, where an exception would skip it.
+            except BaseException as error:
+                if connection is not None and transaction is not None:
+                    transaction.close_scans()
+                    _roll_back(connection)
+                if isinstance(error, sqlite3.Error):
+                    raise self._handle_sqlite_error(error, connection) from error
+                raise
+            return result
+        finally:
+            try:  # noqa: SIM105 - a signal handler could run inside suppress(), before the release
+                guard.release()
+            except RuntimeError:  # It was not acquired.
+                pass
+
+    def _handle_sqlite_error(self, error: sqlite3.Error, connection: sqlite3.Connection | None) -> StorageError:
+        if connection is not None and connection is not self._connection:  # See _ensure_connected().
+            return busy_in_this_process()
+        translated = self._translate_error(error)
+        if not isinstance(translated, FileBusy | OutOfDiskSpace):
+            self._disconnect()  # The connection's state is unknown, so the next call opens a new one.
+        return translated
 
     def _ensure_connected(self) -> sqlite3.Connection:
         if self._is_closed:
             raise FileUnusable(f"The file {self.path} was closed. Nothing was read or written.")
+        if self._connection is not None and self._connection.in_transaction:
+            # A signal handler or a finalizer has interrupted a transaction on this thread, which is retried later.
+            _roll_back(self._connection)
+            self._disconnect()
         if self._identity is not None and _identity_of(self.path) != self._identity:
             self._disconnect()
             self._was_replaced = True  # This is permanent, because a new file may soon reuse the old inode.
@@ -190,7 +222,7 @@ class SharedFile:
                 # A file that another process is still creating can look invalid, but it then has a journal file.
                 if attempt == IDENTIFY_ATTEMPTS_MAX or not os.path.exists(f"{self.path}-journal"):
                     raise
-                time.sleep(IDENTIFY_RETRY_S)
+                unpatched("time", "sleep")(IDENTIFY_RETRY_S)
             else:
                 return
 
@@ -240,8 +272,8 @@ class SharedFile:
         """Create the tables if the file is empty. This is one transaction, so a crash leaves all tables or none."""
         if self._check_format(connection):
             return
-        connection.execute("BEGIN IMMEDIATE")
         try:
+            connection.execute("BEGIN IMMEDIATE")
             if self._check_format(connection):  # Another process has created the tables in the meantime.
                 return
             for table in schema.TABLES:
@@ -263,7 +295,7 @@ class SharedFile:
                 "processes. Nothing was written. Close and reopen the file in every process to reset the mode."
             )
 
-    def _commit(self, connection: sqlite3.Connection) -> None:
+    def _commit(self, connection: sqlite3.Connection, transaction: WriteTransaction) -> None:
         """Commit the transaction, waiting up to COMMIT_WAIT_S for readers to finish.
 
         SQLite admits no new readers while a commit waits, so a stream of short reads cannot starve the commit.
@@ -271,12 +303,15 @@ class SharedFile:
         deadline_s = time.monotonic() + schema.COMMIT_WAIT_S
         while True:
             try:
+                transaction.commit_state = CommitState.UNKNOWN
                 connection.execute("COMMIT")
+                transaction.commit_state = CommitState.COMMITTED
                 return
             except sqlite3.Error as error:
                 # SQLite reports BUSY (readers remain) and FULL before the commit point, so both can be rolled back.
                 code = _primary_code(error)
-                if code == sqlite3.SQLITE_FULL:
+                if code == sqlite3.SQLITE_FULL or connection is not self._connection:
+                    transaction.commit_state = CommitState.NOT_APPLIED
                     raise
                 if code not in _BUSY:
                     self._disconnect()
@@ -284,11 +319,16 @@ class SharedFile:
                         f"Commit failed in {self.path}: {error}. The write may or may not have been applied, and may "
                         "not survive a crash. Read the data before you retry, and check the disk."
                     ) from error
+                transaction.commit_state = CommitState.NOT_APPLIED
                 if time.monotonic() > deadline_s:
                     raise FileBusy(
                         f"File locked: another process is reading {self.path} and blocks all writes. It is probably a "
                         "tool with an open transaction, such as the sqlite3 shell or DB Browser. Nothing was written."
                     ) from error
+            except BaseException:  # A signal that arrives during the COMMIT is handled just after it has returned.
+                is_committed = connection is self._connection and not connection.in_transaction
+                transaction.commit_state = CommitState.COMMITTED if is_committed else CommitState.UNKNOWN
+                raise
 
     def _translate_error(self, error: sqlite3.Error) -> StorageError:
         code = _primary_code(error)
@@ -319,7 +359,8 @@ class SharedFile:
 def _identity_of(path: str) -> tuple[int, int] | None:
     try:
         status = os.stat(path)
-    except OSError:
+    except OSError as error:
+        raise_if_interruption(error)
         return None
     return status.st_dev, status.st_ino
 

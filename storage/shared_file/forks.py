@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import weakref
-from threading import RLock
+from _thread import RLock
 from typing import Any, Protocol
 
 

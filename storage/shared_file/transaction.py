@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Generator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from enum import Enum, auto
 from functools import cached_property
 from typing import TypeVar
 
@@ -43,6 +44,18 @@ class ReadTransaction:
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
+        self._scans: list[sqlite3.Cursor] = []
+
+    def close_scans(self) -> None:
+        """End the scans that an exception has left open. Each keeps the file locked, even after a rollback."""
+        for cursor in self._scans:
+            with suppress(sqlite3.Error):  # The connection is closed.
+                cursor.close()
+
+    def _scan(self, statement: str, first: bytes, end: bytes) -> sqlite3.Cursor:
+        cursor = self._connection.cursor()
+        self._scans.append(cursor)
+        return cursor.execute(statement, (first, end))
 
     @cached_property
     def changes(self) -> FileChangeLog:
@@ -68,7 +81,7 @@ class ReadTransaction:
         A corrupt row is never returned or skipped: it raises EntryCorrupt. Close the generator before the transaction
         ends, because an unfinished statement would keep the transaction open.
         """
-        with closing(self._connection.execute(schema.scan_entries(values, reverse), (first, end))) as cursor:
+        with closing(self._scan(schema.scan_entries(values, reverse), first, end)) as cursor:
             yield from map(verified_row, cursor)
 
     def has_keys(self, first: bytes, end: bytes) -> bool:
@@ -85,7 +98,7 @@ class ReadTransaction:
         """
         visited = 0
         expired: list[SqlRow] = []
-        with closing(self._connection.execute(schema.scan_entries(False, False), (first, end))) as cursor:
+        with closing(self._scan(schema.scan_entries(False, False), first, end)) as cursor:
             while rows := cursor.fetchmany(min(_COUNT_BLOCK_ROWS, limit - visited)):
                 verify_headers(rows)
                 found = [row for row in rows if 0 < row[EXPIRES_AT] <= now_ms]
@@ -128,6 +141,14 @@ class ReadTransaction:
         return last
 
 
+class CommitState(Enum):
+    """What is known about the changes of a write transaction."""
+
+    NOT_APPLIED = auto()
+    UNKNOWN = auto()
+    COMMITTED = auto()
+
+
 class WriteTransaction(ReadTransaction):
     """A transaction that can read and change a shared file while all other writers are locked out."""
 
@@ -135,6 +156,7 @@ class WriteTransaction(ReadTransaction):
         super().__init__(connection)
         self.is_dirty = False
         """True if the transaction has changed anything and so needs a commit."""
+        self.commit_state = CommitState.NOT_APPLIED
         self._last_version: int | None = None
 
     def next_version(self, now_ms: int) -> int:
@@ -192,11 +214,13 @@ class WriteTransaction(ReadTransaction):
         self.is_dirty = True
         self._connection.execute(schema.DROP_REGISTER, (key,))
 
-    def in_savepoint(self, work: Callable[[WriteTransaction], T]) -> tuple[T | None, Exception | None, bool]:
+    def in_savepoint(
+        self, work: Callable[[WriteTransaction], T], errors: tuple[type[Exception], ...]
+    ) -> tuple[T | None, Exception | None, bool]:
         """Run `work` in a SQLite savepoint. Return its result, its error, and whether it changed anything.
 
-        An error undoes only this work's changes. SQLite's own errors are raised instead of returned, because SQLite
-        may have rolled back the whole transaction.
+        One of `errors` undoes only this work's changes. Any other exception is raised. That includes SQLite's own
+        errors, after which SQLite may have rolled back the whole transaction.
         """
         was_dirty = self.is_dirty
         self.is_dirty = False
@@ -205,9 +229,7 @@ class WriteTransaction(ReadTransaction):
         self._connection.execute("SAVEPOINT one_write")
         try:
             result = work(self)
-        except sqlite3.Error:
-            raise
-        except Exception as error:
+        except errors as error:
             self._connection.execute("ROLLBACK TO one_write")
             vars(self).pop("changes", None)  # the work may have created the table of changes
             failure = error

@@ -17,19 +17,13 @@ def visit(place):
         client.put(place, "")
     with open("visited", "a") as log:
         print(place, file=log)
-
-def visit_at_exit(place):
-    assert "kvstore-tests-" in os.environ["KVSTORE_ENDPOINTS"]
-    assert os.path.exists(os.environ["KVSTORE_ENDPOINTS"].removeprefix("file:"))
-    with open("visited", "a") as log:
-        print(place, file=log)
 """
 FRAMEWORKS = """
 import atexit, os, threading, pytest
 from django.conf import settings
 from limits.storage import storage_from_string
 import kvstore.integrations.limits
-from application import visit, visit_at_exit
+from application import visit
 
 os.environ["KVSTORE_ENDPOINTS"] = "file:real.db"  # as load_dotenv(override=True) does
 visit("conftest")
@@ -38,8 +32,8 @@ settings.configure(
 )
 storage = storage_from_string("kvstore+file:real.db")
 storage.incr("import", 60)
-atexit.register(visit_at_exit, "atexit")
-threading.Thread(target=lambda: (threading.main_thread().join(), visit_at_exit("thread"))).start()
+atexit.register(visit, "atexit")
+threading.Thread(target=lambda: (threading.main_thread().join(), visit("thread"))).start()
 
 @pytest.fixture(scope="session", autouse=True)
 def session():
@@ -125,10 +119,10 @@ def isolated(kvstore_file):
 """
 AUTOUSE_TESTS = """
 import atexit
-from application import visit, visit_at_exit
+from application import visit
 
 visit("import")
-atexit.register(visit_at_exit, "atexit")
+atexit.register(visit, "atexit")
 
 def test_visit():
     visit("test")

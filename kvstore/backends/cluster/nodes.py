@@ -17,20 +17,26 @@ from kvstore.backends.cluster.retries.attempts import RELEASE_TIMEOUT_S, Request
 from kvstore.backends.cluster.retries.retry_policy import rejects_idempotency_key
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
-from kvstore.errors import Overloaded, ReadTimedOut
+from kvstore.backends.scheduling import waits
+from kvstore.errors import KvstoreError, Overloaded, ReadTimedOut
 
 __all__ = ["GET_JSON_TIMEOUT_S", "RELEASE_TIMEOUT_S", "AlreadyApplied", "Nodes", "Request", "rejects_idempotency_key"]
 
 REQUESTS_MAX = 128
 """The most requests that one client has in progress, not counting waits for locks. More would only queue in the nodes.
 """
+QUEUE_POLL_S = 0.002
+"""The shortest pause after which a blocking call that waits for a free slot looks again."""
+QUEUE_POLL_S_PER_REQUEST = 0.0001
+"""The pause grows by this much for each request that must end first, which is less than the fastest request takes."""
 GET_JSON_TIMEOUT_S = 5.0
 """The default timeout of Nodes.get_json()."""
 
 
 class Nodes(NodePool):
-    """Sends requests to the nodes of a cluster, with failover and retries. Use it as an async context manager, on one
-    loop.
+    """Sends requests to the nodes of a cluster, with failover and retries.
+
+    Use it as an async context manager on one event loop. Blocking calls may use it without that.
     """
 
     def __init__(
@@ -56,6 +62,8 @@ class Nodes(NodePool):
         """
         super().__init__(endpoints, credentials, routing=routing, retry=retry, source=source)
         self.stream = self.connections.stream
+        self._blocking_requests: dict[RequestAttempts, None] = {}
+        """The requests of blocking calls, oldest first. Those after the first REQUESTS_MAX have to wait."""
 
     async def __aenter__(self) -> Nodes:
         self.open()
@@ -69,14 +77,28 @@ class Nodes(NodePool):
         super().open()
         self._concurrency_limit = asyncio.Semaphore(REQUESTS_MAX)
 
+    def _reset(self) -> None:
+        super()._reset()
+        self._blocking_requests = {}
+
     async def send(self, request: Request, timeout_s: float) -> NodeResponse:
         """Send a request, with retries, and return a response whose status is below 400.
 
         Raise KvstoreError if the request fails, or AlreadyApplied as described at Request.done_if.
         """
-        attempts = RequestAttempts(self, request, timeout_s)
-        # A wait for a lock may last minutes, and must not block other requests. The semaphore is not thread-safe.
-        if request.wait_s > 0 or not attempts.starts_on_loop:
+        if waits.is_blocking():
+            self.reset_if_forked()
+            attempts = RequestAttempts(self, request, timeout_s, is_blocking=True)
+            requests = self._blocking_requests
+            try:
+                requests[attempts] = None
+                if len(requests) > REQUESTS_MAX and not await self._wait_for_slot(requests, attempts):
+                    raise _too_many_requests_error(request, attempts)
+                return await attempts.run()
+            finally:
+                requests.pop(attempts, None)
+        attempts = RequestAttempts(self, request, timeout_s, is_blocking=False)
+        if request.wait_s > 0:  # A wait for a lock may last minutes, and must not block other requests.
             return await attempts.run()
         try:
             if self._concurrency_limit.locked():
@@ -85,15 +107,25 @@ class Nodes(NodePool):
             else:
                 await self._concurrency_limit.acquire()
         except TimeoutError:
-            detail = (
-                f"Timeout: this client already has {REQUESTS_MAX} requests in progress, and none of them finished in "
-                "time. Nothing was sent. Make fewer concurrent calls, or use a longer timeout."
-            )
-            raise ReadTimedOut(detail) if request.is_read else attempts.unsent_error(Overloaded(detail)) from None
+            raise _too_many_requests_error(request, attempts) from None
         try:
             return await attempts.run()
         finally:
             self._concurrency_limit.release()
+
+    async def _wait_for_slot(self, requests: Iterable[RequestAttempts], attempts: RequestAttempts) -> bool:
+        """Wait until a blocking call's request is among the oldest REQUESTS_MAX. Return False at its deadline.
+
+        The call polls, because no semaphore works for both threads and greenlets and also survives an interruption.
+        """
+        began_s = self.now_s()
+        while (ahead := list(requests).index(attempts) + 1 - REQUESTS_MAX) > 0:
+            now_s = self.now_s()
+            if now_s >= attempts.deadline_s:
+                return False
+            pause_s = max(QUEUE_POLL_S, ahead * QUEUE_POLL_S_PER_REQUEST, (now_s - began_s) / 10)
+            await waits.sleep(min(pause_s, attempts.deadline_s - now_s))
+        return True
 
     async def get_json(
         self,
@@ -108,3 +140,11 @@ class Nodes(NodePool):
         """
         response = await self.send(Request("GET", path, query or {}, only=only, is_timed=False), timeout_s)
         return decode_response(response, NodeResponse.json, is_read=True)
+
+
+def _too_many_requests_error(request: Request, attempts: RequestAttempts) -> KvstoreError:
+    detail = (
+        f"Timeout: this client already has {REQUESTS_MAX} requests in progress, and none of them finished in time. "
+        "Nothing was sent. Make fewer concurrent calls, or use a longer timeout."
+    )
+    return ReadTimedOut(detail) if request.is_read else attempts.unsent_error(Overloaded(detail))

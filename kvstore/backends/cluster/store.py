@@ -4,7 +4,6 @@ response.
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
 from functools import partial
@@ -30,8 +29,8 @@ from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
+from kvstore.backends.scheduling import waits
 from kvstore.backends.store import (
-    CALLER,
     PLAIN_LISTING,
     TIMEOUT_S,
     BatchResults,
@@ -52,10 +51,6 @@ LOCKS_PAGE_SIZE = "1000"
 
 class HttpStore:
     """A Store that keeps its data in a kvstore cluster. kvstore/backends/store.py documents the methods in full."""
-
-    can_start_on_calling_thread = True
-    """Once the store is open, a key operation may start outside the event loop (see client/sync/calling_thread.py).
-    """
 
     def __init__(
         self,
@@ -94,6 +89,7 @@ class HttpStore:
         self._nodes = Nodes(self._endpoints, credentials, routing=routing, retry=retry, source=source)
         if follow_members:  # The background task must end if the application drops the client without closing it.
             finalize(self, self._nodes.follow_members(known_members).stop)
+        self.works_between_calls = follow_members
         self.timeout_s = timeout_s
         self._routing = routing
         self._may_repeat = may_repeat
@@ -129,6 +125,10 @@ class HttpStore:
             await self._locks.close()
         finally:
             await self._nodes.close()
+
+    def close_blocking(self) -> None:
+        """Close the connections that blocking calls have used."""
+        self._nodes.blocking.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class HttpStore:
         )
         if "If-Match" not in request.headers:
             return await self._send_in_session([operation.key], request, options, decoder)
-        caller = CALLER.get() or asyncio.current_task()
+        caller = waits.caller()
         key, ticket = self._queue_tickets.pop(caller, ("", 0))
         request = replace(request, headers={**request.headers, "KV-Turn": str(ticket if key == operation.key else 0)})
         try:

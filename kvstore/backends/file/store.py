@@ -6,7 +6,6 @@ the file as their atomic register.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
@@ -36,6 +35,7 @@ from kvstore.backends.file.transaction_runner import TransactionRunner
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
+from kvstore.backends.scheduling import waits
 from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
@@ -74,6 +74,7 @@ class FileStore(LocalStore):
     """A store in one file that the processes of a host share. The Store protocol documents each method in full."""
 
     _validate = staticmethod(local_ops.validate_file_operation)
+    works_between_calls = False
 
     def __init__(
         self,
@@ -98,6 +99,8 @@ class FileStore(LocalStore):
         self._read_count = 0
         self._clock_id = monotonic_clock_id()
         self._leases = FileLeaseTracker(self._clock)
+        self._spare_trackers: list[FileLeaseTracker] = []
+        """The trackers for describing locks. A tracker is not thread-safe, so each call takes one for itself."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the absolute path and the timeout, so that another process opens the file for itself."""
@@ -113,6 +116,10 @@ class FileStore(LocalStore):
         await super().close()
         await self._runner.close()
 
+    def close_blocking(self) -> None:
+        """Close the file after the running transaction has finished."""
+        self._file.close()
+
     # -- keys and values -------------------------------------------------------------------------------------------
 
     async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
@@ -120,7 +127,7 @@ class FileStore(LocalStore):
         version_filter = VersionFilter(operation.key, options)
         self._read_count += 1
         if self._read_count % READS_PER_YIELD == 0:
-            await asyncio.sleep(0)
+            await waits.sleep(0)
         found = self.read_direct(operation.key, options, may_queue=False) if operation.fence is None else UNSET
         if found is UNSET:
             level = self._consistency_level(options)
@@ -328,18 +335,21 @@ class FileStore(LocalStore):
 
         Holders whose leases have expired are omitted, because any caller may take the lock over from them.
         """
-        register = LockRegister(key, self._runner, self._clock, self._clock_id, self._leases)
+        try:
+            leases = self._spare_trackers.pop()
+        except IndexError:
+            leases = FileLeaseTracker(self._clock)
+        register = LockRegister(key, self._runner, self._clock, self._clock_id, leases)
         register.observe(cell)
         state: LockState = lock_state.decode(cell.value)
-        self._leases.observe(key, state)
-        expired = self._leases.expired_grants(key)
+        leases.observe(key, state)
+        expired = leases.expired_grants(key)
         holders = tuple(
-            values.Holder(
-                grant.owner, grant.fence, grant.ttl_ms / 1000, int(self._leases.remaining_s(key, grant) * 10) / 10
-            )
+            values.Holder(grant.owner, grant.fence, grant.ttl_ms / 1000, int(leases.remaining_s(key, grant) * 10) / 10)
             for grant in state.grants
             if grant.identity not in expired
         )
+        self._spare_trackers.append(leases)
         if not holders:
             return None
         first = holders[0]

@@ -1,5 +1,5 @@
 """The synchronous client, which wraps the asynchronous one for code without `await`.
 
-Start with client.py. It runs each call on the event loop in background_loop.py, or on the caller's own thread through
-calling_thread.py.
+Start with client.py. It runs each call on the caller's thread, and leaves the work that goes on between calls to the
+event loop in background_loop.py.
 """

@@ -1,13 +1,14 @@
 """The synchronous client, which offers the methods of AsyncClient without `await`.
 
-Each method runs the coroutine of its asynchronous counterpart, either on a background event loop (background_loop.py)
-or on the caller's own thread (calling_thread.py). The methods also take their docstrings from those counterparts.
+Each method runs the coroutine of its asynchronous counterpart on the caller's thread, and takes its docstring from that
+counterpart. Locks, elections, registrations and watches also work between calls, so they run on a background event loop
+(background_loop.py).
 """
 
 from __future__ import annotations
 
 import builtins
-import threading
+import os
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
@@ -17,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, Ty
 from msgspec import UNSET
 
 from kvstore.backends.events import PutEvent, RemovalEvent
-from kvstore.backends.store import CALLER, BatchResults, DirectReads, Store
-from kvstore.backends.unpatched import is_patched
+from kvstore.backends.scheduling.blocking_call import BlockingRunner
+from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.locks.sync_locks import Election, Lock
 from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_by_key
@@ -28,9 +29,9 @@ from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, Upda
 from kvstore.client.registration import Registration
 from kvstore.client.session import AsyncSession
 from kvstore.client.sync.background_loop import BackgroundLoop
-from kvstore.client.sync.calling_thread import CallingThread
 from kvstore.client.watches.watch import Watch
 from kvstore.errors import KvstoreError, VersionMismatch
+from kvstore.storage.unpatched import is_patched
 from kvstore.values import (
     Append,
     Compare,
@@ -70,7 +71,7 @@ def _documented_by(async_method: Callable[..., Any]) -> Callable[[Method], Metho
 def _blocking(
     method: Callable[Concatenate[Any, Params], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[SyncKeys, Params], Result]:
-    """Return the synchronous form of a coroutine method. It runs on the background loop and waits for the result."""
+    """Return the synchronous form of a coroutine method."""
 
     @wraps(method)
     def call(client: SyncKeys, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
@@ -79,22 +80,10 @@ def _blocking(
     return call
 
 
-def _key_call(
-    method: Callable[Concatenate[AsyncKeys, Params], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[SyncKeys, Params], Result]:
-    """Return the synchronous form of a method of AsyncKeys, which may run on the calling thread."""
-
-    @wraps(method)
-    def call(client: SyncKeys, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
-        return client._run_key_call(lambda keys: method(keys, *args, **kwargs))
-
-    return call
-
-
 def _direct_first(
     get: Callable[Concatenate[SyncKeys, Params], Value | None],
 ) -> Callable[Concatenate[Client, Params], Value | None]:
-    """Wrap get() so that it first tries to read a local file on the caller's thread, bypassing the event loop."""
+    """Wrap get() so that it first tries to read a local file on the caller's thread, without a coroutine."""
     direct_arguments = {"consistency", "timeout"}
 
     @wraps(get)
@@ -120,18 +109,18 @@ class SyncKeys(ABC):
 
     _async: AsyncKeys
 
-    get = _key_call(AsyncKeys.get)
-    put = _key_call(AsyncKeys.put)
-    delete = _key_call(AsyncKeys.delete)
-    exists = _key_call(AsyncKeys.exists)
-    incr = _key_call(AsyncKeys.incr)
-    append = _key_call(AsyncKeys.append)
-    touch = _key_call(AsyncKeys.touch)
-    getset = _key_call(AsyncKeys.getset)
-    get_and_touch = _key_call(AsyncKeys.get_and_touch)
-    get_json = _key_call(AsyncKeys.get_json)
-    put_json = _key_call(AsyncKeys.put_json)
-    compare_and_set = _key_call(AsyncKeys.compare_and_set)
+    get = _blocking(AsyncKeys.get)
+    put = _blocking(AsyncKeys.put)
+    delete = _blocking(AsyncKeys.delete)
+    exists = _blocking(AsyncKeys.exists)
+    incr = _blocking(AsyncKeys.incr)
+    append = _blocking(AsyncKeys.append)
+    touch = _blocking(AsyncKeys.touch)
+    getset = _blocking(AsyncKeys.getset)
+    get_and_touch = _blocking(AsyncKeys.get_and_touch)
+    get_json = _blocking(AsyncKeys.get_json)
+    put_json = _blocking(AsyncKeys.put_json)
+    compare_and_set = _blocking(AsyncKeys.compare_and_set)
 
     if TYPE_CHECKING:  # A wrapper keeps only the first overload of a method.
 
@@ -156,7 +145,7 @@ class SyncKeys(ABC):
         ) -> list[Any]: ...
         def txn(self, *args: Any, **options: Any) -> Any: ...
     else:
-        txn = _key_call(AsyncKeys.txn)
+        txn = _blocking(AsyncKeys.txn)
 
     @_documented_by(AsyncKeys.update)
     def update(
@@ -192,13 +181,9 @@ class SyncKeys(ABC):
             except VersionMismatch as error:
                 attempts.record_conflict(error)
 
-    def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
-        """Run a single-key call on the background event loop. Sessions always do, as their state is not thread-safe."""
-        return self._run(lambda: work(self._async))
-
     @abstractmethod
     def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        """Run a coroutine on the background loop, and wait for its result."""
+        """Run the coroutine of one call, and return its result."""
 
 
 class Session(SyncKeys):
@@ -246,12 +231,14 @@ class Client(SyncKeys):
         """
         self._async: AsyncClient = AsyncClient(store, consistency=consistency)
         self._background = BackgroundLoop(self._async.close)
-        self._calling_thread = CallingThread(self._async, self._background, store, consistency)
+        self._runner = BlockingRunner()
+        self._blocking_store = cast(BlockingStore, store) if hasattr(store, "close_blocking") else None
         self._is_async = False
         self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
         self._default_options = self._async._call_options(None, None)
         """The options of a call that overrides none of the client's defaults."""
-        weakref.finalize(self, self._background.start_closing).atexit = False
+        self._finalizer = weakref.finalize(self, _close_dropped_client, self._background, self._blocking_store)
+        self._finalizer.atexit = False
         self._pickled_as = partial(Client, consistency=consistency), (store,)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -265,9 +252,10 @@ class Client(SyncKeys):
         self.close()
 
     async def __aenter__(self) -> AsyncClient:
-        if self._background.is_started or self._is_async:
+        if self._background.loop is not None or self._runner.pid == os.getpid() or self._is_async:
             raise RuntimeError("Cannot use `async with` on a client that is already in use. Create a new client.")
         self._is_async = True
+        self._finalizer.detach()  # The AsyncClient may outlive this object.
         return await self._async.__aenter__()
 
     async def __aexit__(self, *_: object) -> None:
@@ -276,7 +264,10 @@ class Client(SyncKeys):
     @_documented_by(AsyncClient.close)
     def close(self) -> None:
         """Close the client's connections and watches. See AsyncClient.close()."""
+        self._runner.close()
         self._background.close()
+        if self._blocking_store is not None and not self._is_async:
+            self._blocking_store.close_blocking()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
@@ -394,12 +385,13 @@ class Client(SyncKeys):
     ) -> Watch:
         """Start watching the keys that start with a prefix. See AsyncClient.watch()."""
         watch = self._async.watch(prefix, key=key, values=values, initial=initial, after=after, max_outage=max_outage)
-        return Watch(self._run, watch)
+        return Watch(self._run_in_background, watch)
 
     @_documented_by(AsyncClient.register)
     def register(self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None) -> Registration:
         """Create a key that lives as long as this process. See AsyncClient.register()."""
-        return Registration(self._run, self._async.register(key, value, ttl=ttl, content_type=content_type))
+        registration = self._async.register(key, value, ttl=ttl, content_type=content_type)
+        return Registration(self._run_in_background, registration)
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 
@@ -414,7 +406,7 @@ class Client(SyncKeys):
         permits: int = 1,
     ) -> Lock:
         """Create an object for a distributed lock. See AsyncClient.lock()."""
-        return Lock(self._run, self._async.lock(name, ttl=ttl, wait=wait, owner=owner, permits=permits))
+        return Lock(self._run_in_background, self._async.lock(name, ttl=ttl, wait=wait, owner=owner, permits=permits))
 
     locks = _blocking(AsyncClient.locks)
     lock_info = _blocking(AsyncClient.lock_info)
@@ -426,26 +418,29 @@ class Client(SyncKeys):
         self, name: str, *, candidate: str | None = None, ttl: Duration = 10.0, wait: Duration | None = None
     ) -> Election:
         """Create an object for a leader election. See AsyncClient.election()."""
-        return Election(self._run, self._async.election(name, candidate=candidate, ttl=ttl, wait=wait))
+        return Election(self._run_in_background, self._async.election(name, candidate=candidate, ttl=ttl, wait=wait))
 
     # ---------------------------------------------------------------------------------------------------------------
 
-    def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
-        result: Result = self._as_caller(self._calling_thread.run, work)
-        return result
-
     def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        result: Result = self._as_caller(self._background.run, work)
-        return result
+        store = self._blocking_store
+        if self._runner.is_closed:
+            raise RuntimeError("The client is closed.")
+        if store is None or self._is_async:
+            return self._run_in_background(work)
+        if store.works_between_calls and not self._async._is_open_on(self._background.loop):
+            self._run_in_background(self._async._open_store)
+        return self._runner.run(work())
 
-    def _as_caller(self, run: Callable[[Any], Any], work: object) -> Any:
-        """Return `run(work)`, with the current thread recorded as the caller."""
+    def _run_in_background(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         if self._is_async:
             raise RuntimeError(
                 "The client was entered with `async with`. Await the methods of the AsyncClient that it returned."
             )
-        before = CALLER.set(threading.current_thread())
-        try:
-            return run(work)
-        finally:
-            CALLER.reset(before)
+        return self._background.run(work)
+
+
+def _close_dropped_client(background: BackgroundLoop, store: BlockingStore | None) -> None:
+    """Close the connections of a client that the application has dropped without closing it."""
+    if background.start_closing() is None and store is not None:
+        store.close_blocking()

@@ -6,7 +6,6 @@ import asyncio
 import json
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -80,16 +79,6 @@ async def test_concurrent_calls_share_requests_and_keep_their_results(relay: Rel
     assert [(value.text, value.receipt.level) for value in found] == [(str(number), "strong") for number in range(60)]
     assert (absent, big.value, type(rejected)) == (None, large, kvstore.Exists)
     assert relay.requests < 20
-
-
-async def test_calls_of_threads_share_requests(relay: Relay) -> None:
-    def count_in_threads() -> list[int]:
-        with kvstore.connect(relay.url, timeout=30) as client, ThreadPoolExecutor(32) as pool:
-            client.get("threads")
-            return list(pool.map(lambda _: client.incr("threads"), range(320)))
-
-    assert sorted(await asyncio.to_thread(count_in_threads)) == list(range(1, 321))
-    assert b"POST /v1/calls" in relay.sent
 
 
 async def test_writes_whose_shared_response_is_lost_are_applied_once(relay: Relay) -> None:

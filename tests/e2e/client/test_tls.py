@@ -6,6 +6,7 @@ import os
 import shutil
 import ssl
 import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -15,11 +16,10 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.backends.cluster.transport import blocking
 from kvstore.cli.common.errors import ExitCode
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 
 ROOT_TOKEN = "the-root-token-of-these-tests"
 LONG_TIMEOUT_S = 3_600
@@ -93,18 +93,40 @@ def test_next_endpoint_is_tried_although_its_health_routes_require_a_token(node:
         client.put("k", "v")
 
 
-@pytest.mark.parametrize("wait_s", [0, 30], ids=["finished by the event loop", "finished by the calling thread"])
-def test_blocking_call_starts_on_the_calling_thread(
-    node: SecuredNode, monkeypatch: pytest.MonkeyPatch, wait_s: float
-) -> None:
-    monkeypatch.setattr(blocking, "SLOW_S", wait_s)
-    monkeypatch.setattr(blocking, "CONNECT_S", 30)
+def test_large_value_spans_many_tls_records(node: SecuredNode) -> None:
     value = os.urandom(1 << 20)
     with node.connect() as client:
-        client.get("large")
         client.put("large", value)
         assert client.get("large").value == value
-        assert client._async._store._nodes.blocking._idle
+
+
+PATCHED_LATE = """
+import resource, sys, kvstore
+client = kvstore.connect(sys.argv[1], timeout=60)
+client.put("late/n", "0")
+PATCH
+import threading
+resource.setrlimit(resource.RLIMIT_NOFILE, (400, 400))
+with client.watch("late/") as watch:
+    def add_one():
+        with client.register(f"registered/{threading.get_ident()}", ""):
+            client.incr("late/n")
+    greenlets = [threading.Thread(target=add_one) for _ in range(300)]
+    for step in (threading.Thread.start, threading.Thread.join):
+        for greenlet in greenlets:
+            step(greenlet)
+    assert any(event.key == "late/n" for event in watch)
+assert client.get("late/n").text == "300"
+"""
+
+
+@pytest.mark.parametrize(
+    "patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
+)
+def test_client_serves_many_greenlets_although_it_was_used_before_the_patch(node: SecuredNode, patch: str) -> None:
+    files = {f"KVSTORE_{name.upper()}": str(path) for name, path in node.files.items()}
+    command = [sys.executable, "-c", PATCHED_LATE.replace("PATCH", patch), node.url]
+    subprocess.run(command, env=clean_environment(KVSTORE_TOKEN=ROOT_TOKEN, **files), check=True)
 
 
 def test_running_client_reloads_its_renewed_certificate(node: SecuredNode) -> None:

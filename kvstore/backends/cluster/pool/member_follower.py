@@ -62,7 +62,10 @@ class Pool(Protocol):
 
 
 class MemberFollower:
-    """Follows the members of one client's cluster. Any thread may call is_verified(), note_failure() and stop()."""
+    """Follows the members of one client's cluster.
+
+    Blocking calls use it too, on their own threads, to verify endpoints and to report probes and failures.
+    """
 
     def __init__(self, pool: Pool, configured: tuple[str, ...], known: KnownMembers | None = None) -> None:
         self._pool = pool
@@ -99,12 +102,7 @@ class MemberFollower:
         """Raise NoNodeReachable unless a request may be sent to this endpoint. Probe the node if necessary."""
         if self.is_verified(endpoint):
             return
-        try:
-            async with asyncio.timeout(timeout_s):
-                problem = await self._pool.liveness.check(endpoint, always_probe=True)
-        except TimeoutError:
-            problem = "connection timeout"
-        if problem := problem or self._identity_problem(endpoint):
+        if problem := await self._pool.liveness.probe(endpoint, timeout_s) or self._identity_problem(endpoint):
             raise NoNodeReachable(problem)
 
     def note_probe(self, endpoint: str, headers: Mapping[str, str] | None) -> None:

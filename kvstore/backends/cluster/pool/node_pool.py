@@ -2,16 +2,17 @@
 
 Any node can serve any key. Routing only chooses the node that is tried first.
 
-The first attempt of a synchronous call may run outside the event loop (client/sync/calling_thread.py). That attempt
-uses route_of(), first_endpoint(), note_response() and deprioritize(), so these methods must stay safe without a lock
-and must not create tasks.
+Blocking calls use a pool on any number of threads, beside an event loop. They take no lock, so a race between them may
+cause no more than an extra probe or a worse choice of node.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import random
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from kvstore.api.node_identity import IDENTIFY
@@ -19,7 +20,7 @@ from kvstore.api.paths import CLUSTER, LIVE
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.pool.request_ids import RequestIds
-from kvstore.backends.cluster.transport.blocking import BlockingPool
+from kvstore.backends.cluster.transport.blocking import BlockingTransport
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
@@ -66,7 +67,15 @@ class NodePool:
         self.retry = retry
         self.random = source or random.Random()
         self._routing = routing
-        self._router: Router | None = None
+        self._router = self._new_router()
+        self._pid = os.getpid()
+        self.now_s: Callable[[], float] = time.monotonic
+        """The clock of all deadlines. Once the pool is open on an event loop, it is that loop's clock."""
+        self.liveness = LivenessProbe(self._probe)
+        self.ids = RequestIds()
+        self._open_ports = OpenPorts(lambda: len(self.endpoints) > 1)
+        self.blocking = BlockingTransport(self.connections.addresses, credentials, self.ids.note_time, self._open_ports)
+        self.connections.blocking = self.blocking
         self._preferred = self.endpoints[0]
         self.was_reached = False
         """Whether a node was ever found at these endpoints. If so, a failure means an outage and not a mistyped
@@ -87,6 +96,7 @@ class NodePool:
 
         self.follower = MemberFollower(self, self._configured, known)
         self.use_endpoints(self.follower.known.endpoints)
+        self._router = self._new_router()
         return self.follower
 
     def use_endpoints(self, endpoints: tuple[str, ...]) -> None:
@@ -103,27 +113,41 @@ class NodePool:
         return self.random.choice(self.endpoints)
 
     def open(self) -> None:
-        """Prepare for requests on the running event loop.
+        """Prepare for requests on the running event loop. Blocking calls need no preparation.
 
         Call this method again on a new loop if the previous loop has ended or belongs to a parent process.
         """
-        addresses = self.connections.addresses
-        credentials = self.connections.credentials
+        self.reset_if_forked()
         self.loop = asyncio.get_running_loop()
-        self.liveness = LivenessProbe(self._probe)
-        self.ids = RequestIds()
-        self.pipeline = Pipeline(addresses, credentials, self.ids.note_time, OpenPorts(lambda: len(self.endpoints) > 1))
+        self.now_s = self.loop.time
+        self.liveness.open(self.loop)
+        self.pipeline = Pipeline(
+            self.connections.addresses, self.connections.credentials, self.ids.note_time, self._open_ports
+        )
         self.connections.open(self.pipeline)
         self.connections.add_close_callback(self.pipeline.close)
-        self.blocking = BlockingPool(addresses, credentials, self.pipeline)
         self.connections.add_close_callback(self.blocking.close)
-        self._router = None
         if self.follower is not None:
             self.follower.open()
-        if self._routing and (len(self.endpoints) > 1 or self.follower is not None):
-            from kvstore.backends.cluster.routing.router import Router  # noqa: PLC0415
+        if self._router is not None:
+            self._router.open(self.loop)
 
-            self._router = Router(self.endpoints, self.fetch_overview)
+    def reset_if_forked(self) -> None:
+        """In a forked child, drop the parent's sockets and its work in progress. Any thread may call this."""
+        if self._pid != os.getpid():
+            self._reset()
+            self._pid = os.getpid()
+
+    def _reset(self) -> None:
+        self.blocking.close_idle_connections()
+        self._router = self._new_router()
+
+    def _new_router(self) -> Router | None:
+        if not self._routing or (len(self.endpoints) == 1 and self.follower is None):
+            return None
+        from kvstore.backends.cluster.routing.router import Router  # noqa: PLC0415
+
+        return Router(self.endpoints, self.fetch_overview)
 
     async def close(self) -> None:
         """Close the connections. Requests in progress fail."""
@@ -142,13 +166,13 @@ class NodePool:
 
     def is_contended(self, lock_path: str) -> bool:
         """Return True if another client recently held this lock, so a request should join its queue at once."""
-        return lock_path in self._contended_until_s and self.loop.time() < self._contended_until_s[lock_path]
+        return lock_path in self._contended_until_s and self.now_s() < self._contended_until_s[lock_path]
 
     def note_contended(self, lock_path: str) -> None:
         """Record that another client holds this lock."""
         if len(self._contended_until_s) >= CONTENDED_LOCKS_MAX:
             self._contended_until_s.clear()
-        self._contended_until_s[lock_path] = self.loop.time() + CONTENDED_S
+        self._contended_until_s[lock_path] = self.now_s() + CONTENDED_S
 
     def route_of(self, request: Request, *, may_wait: bool = True) -> Destination | None:
         """Return the request's key and whether to send it to the key's primary, or None if any node will do."""
@@ -218,9 +242,9 @@ class NodePool:
         response = None
         is_refused = False
         try:
-            sent_s = self.loop.time()
+            sent_s = self.now_s()
             response = await self.connections.send(endpoint, "GET", LIVE, timeout_s, headers=headers, with_token=False)
-            self.ids.note_time(endpoint, response.headers, self.loop.time() - sent_s)
+            self.ids.note_time(endpoint, response.headers, self.now_s() - sent_s)
             self._note_stopping(response)
         except ReadFailed as error:
             return str(error) if isinstance(error, ReadTimedOut) else None

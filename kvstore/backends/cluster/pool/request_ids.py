@@ -6,12 +6,14 @@ the cluster's clock, so this module also tracks the clock of each node. kvstore/
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Mapping
 
 from msgspec import Struct
 
 from kvstore.api import request_ids
+from kvstore.backends.scheduling import waits
 from kvstore.cluster.runtime.clock import SystemClock
 
 SAMPLE_S_MAX = 1.0
@@ -35,6 +37,8 @@ class RequestIdSeries:
 
     def __init__(self) -> None:
         self.client = secrets.randbits(60)
+        self.pid = os.getpid()
+        """The only process that may use the series. A forked child would repeat the ids of its parent."""
         self.next_number = 0
         self.created_ms = 0
         self.unfinished: dict[int, None] = {}
@@ -47,10 +51,11 @@ class IssuedRequestId(Struct, frozen=True, gc=False):
     key: str
     series: RequestIdSeries
     number: int
+    is_blocking: bool
 
 
 class RequestIds:
-    """Issues request ids, the sequence-numbered idempotency keys of one client's writes in one process."""
+    """Issues request ids, the sequence-numbered idempotency keys of one client's writes."""
 
     def __init__(self) -> None:
         self._clock = SystemClock()
@@ -58,9 +63,10 @@ class RequestIds:
         self._without_ids: set[str] = set()
         """The endpoints that do not support request ids, as shown by a last response without the cluster time header.
         """
-        self._series = {True: RequestIdSeries(), False: RequestIdSeries()}
-        """The two counters for request ids: one for writes sent from the event loop, and one for the caller's thread.
-        """
+        self._loop_series = RequestIdSeries()
+        """The series that all writes on the event loop share."""
+        self._free_series: list[RequestIdSeries] = []
+        """The series that no blocking call is using. Each such call takes one for itself, so threads need no lock."""
 
     def note_time(self, endpoint: str, headers: Mapping[str, str], took_s: float) -> None:
         """Record the node's clock from a response. Request ids use the cluster's time, because the client's may be
@@ -89,24 +95,25 @@ class RequestIds:
         has_slept = abs(self._clock.wall_ms() - sample.wall_ms - passed_s * 1000) > STEP_MS_MAX
         return None if passed_s > VALID_S or has_slept else sample.node_ms + int(passed_s * 1000)
 
-    def issue(self, endpoint: str, *, is_on_loop: bool = True) -> IssuedRequestId | None:
+    def issue(self, endpoint: str) -> IssuedRequestId | None:
         """Return a new request id, or None if the node's clock or its support for request ids is not known yet."""
         if (now_ms := self._node_ms(endpoint)) is None:
             return None
-        series = self._series[is_on_loop]
-        if now_ms < series.created_ms - STEP_MS_MAX:  # Times never decrease within a series.
+        is_blocking = waits.is_blocking()
+        try:
+            series = self._free_series.pop() if is_blocking else self._loop_series
+        except IndexError:
             series = RequestIdSeries()
-            self._series[is_on_loop] = series
+        if series.pid != os.getpid() or now_ms < series.created_ms - STEP_MS_MAX:  # Times never decrease in a series.
+            series = RequestIdSeries()
+            if not is_blocking:
+                self._loop_series = series
         number = series.next_number
         series.next_number += 1
         series.created_ms = max(series.created_ms, now_ms)
-        if is_on_loop:
-            series.unfinished[number] = None
-        # Writes on the calling thread run one at a time, so all earlier ones have ended or were interrupted.
-        lowest = next(iter(series.unfinished), number)
-        return IssuedRequestId(
-            request_ids.to_idempotency_key(series.client, number, series.created_ms, lowest), series, number
-        )
+        series.unfinished[number] = None
+        key = request_ids.to_idempotency_key(series.client, number, series.created_ms, next(iter(series.unfinished)))
+        return IssuedRequestId(key, series, number, is_blocking)
 
     def finish(self, issued: IssuedRequestId, *, is_known: bool) -> None:
         """Record that a write with a request id has ended and will not be retried automatically.
@@ -116,7 +123,7 @@ class RequestIds:
         """
         if is_known:
             issued.series.unfinished.pop(issued.number, None)
-            return
-        for is_on_loop in (True, False):
-            if self._series[is_on_loop] is issued.series:
-                self._series[is_on_loop] = RequestIdSeries()
+            if issued.is_blocking:
+                self._free_series.append(issued.series)
+        elif self._loop_series is issued.series:
+            self._loop_series = RequestIdSeries()

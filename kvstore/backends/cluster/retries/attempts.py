@@ -14,10 +14,10 @@ If a node cannot accept an idempotency key that the client generated, the write 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import secrets
 from collections.abc import Sequence
+from typing import Any
 
 from kvstore.api import request_ids
 from kvstore.api.connection_problems import PROTOCOL
@@ -35,10 +35,11 @@ from kvstore.backends.cluster.retries.retry_policy import (
     RetryPolicy,
     rejects_idempotency_key,
 )
-from kvstore.backends.cluster.transport.blocking import BlockingExchange
+from kvstore.backends.cluster.transport.connection_errors import timeout_error
 from kvstore.backends.cluster.transport.messages import NodeResponse, Pending
-from kvstore.backends.cluster.transport.pipeline_connection import Exchange
-from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
+from kvstore.backends.cluster.transport.small_client import Exchange, SmallClient
+from kvstore.backends.scheduling import waits
+from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown
 
 QUEUED_S_MIN = 1.0
 """If a lock request was open for this long before its connection broke, assume that a node had queued it."""
@@ -68,11 +69,11 @@ log = logging.getLogger("kvstore.client")
 class RequestAttempts:
     """Sends one request to one node after another, as its retry policy allows."""
 
-    def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
+    def __init__(self, pool: NodePool, request: Request, timeout_s: float, *, is_blocking: bool) -> None:
         self._pool = pool
         self._request = request
         self._timeout_s = timeout_s
-        self._now_s = pool.loop.time
+        self._now_s = pool.now_s
         policy = RetryPolicy(pool, request, timeout_s)
         self._policy = policy
         self.deadline_s = policy.deadline_s
@@ -86,10 +87,8 @@ class RequestAttempts:
         self._may_have_id = request.may_have_id and request.is_key_optional
         self._id: IssuedRequestId | None = None
         self._tokens = {} if request.lock_tokens is None else request.lock_tokens
-        self._is_on_loop = asyncio._get_running_loop() is pool.loop  # noqa: SLF001
-        self.starts_on_loop = self._is_on_loop
-        """Whether the request starts on the event loop, as opposed to the thread of a synchronous caller."""
-        self._first_exchange: Exchange | BlockingExchange | None = None
+        self._client: SmallClient[Any] = pool.blocking if is_blocking else pool.pipeline
+        self._first_exchange: Exchange | None = None
         """The request's first attempt, if _try_fast_path() has sent it and its response has not arrived yet."""
 
     def unsent_error(self, error: NotApplied) -> KvstoreError:
@@ -104,9 +103,6 @@ class RequestAttempts:
         try:
             if (response := await self._try_fast_path()) is not None:
                 return response
-            if not self._is_on_loop:
-                await asyncio.sleep(0)  # The calling thread hands this coroutine to the event loop here.
-                self._is_on_loop = True
             return await self._run_with_retries()
         except OutcomeUnknown:
             is_known = False
@@ -118,7 +114,7 @@ class RequestAttempts:
                 self._pool.ids.finish(self._id, is_known=is_known)
 
     async def _try_fast_path(self) -> NodeResponse | None:
-        """Send a request's first attempt cheaply, without an asyncio task or a timer, if the node is healthy.
+        """Send a request's first attempt cheaply, without a task or a timer, if the node is healthy.
 
         Return None if the attempt failed or is slow, in which case _run_with_retries() takes over. For a lock, this
         attempt does not join the queue, so it can go to the lock's primary and be combined with other calls in one HTTP
@@ -148,15 +144,8 @@ class RequestAttempts:
             return None
         token = self._new_token()
         call = self._prepare_call(endpoint, token, deadline_s)
-        if self._is_on_loop:
-            self._first_exchange = pool.pipeline.send(endpoint, call)
-            result = await self._first_exchange.result
-        elif (connection := pool.blocking.take(endpoint)) is not None:
-            self._first_exchange = BlockingExchange(pool.blocking, connection, call)
-            result = self._first_exchange.send_and_wait()
-        else:
-            self._tokens.pop(token, None)
-            return None
+        self._first_exchange = self._client.send(endpoint, call)
+        result = await self._first_exchange.result
         if not isinstance(result, NodeResponse) or (token and result.status >= 400):
             return None  # _attempt() handles the failures of a lock request.
         self._first_exchange = None
@@ -209,15 +198,14 @@ class RequestAttempts:
         if pause_s + ATTEMPT_S_MIN > self._policy.remaining_s():
             raise self._policy.final_error()
         log.info("retrying the request after an error: %s", self._policy.error)
-        await asyncio.sleep(pause_s)
+        await waits.sleep(pause_s)
 
     async def _attempt_in_parallel(self, endpoints: Sequence[str]) -> NodeResponse | None:
         """Start an attempt at each endpoint in turn, whenever the previous attempt is slow or fails.
 
         Return the first successful response, or None if all attempts failed and may be retried.
         """
-        tasks: list[asyncio.Task[NodeResponse | None]] = []
-        pending: set[asyncio.Future[NodeResponse | None]] = set()
+        pending: list[waits.Task[NodeResponse | None]] = []
         is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_HEDGE_DELAY_S
         hedge_delay_s = PAGE_HEDGE_DELAY_S if is_bulk else QUIET_S
         if self._request.is_open_ended:  # A healthy node is silent for half of the attempt's timeout.
@@ -227,34 +215,29 @@ class RequestAttempts:
         newest = next(untried, None)
         try:
             while newest is not None or pending:
-                silence: asyncio.Future[NodeResponse | None] = asyncio.get_running_loop().create_future()
+                silence = waits.new_signal()
                 if newest is not None:
-                    tasks.append(asyncio.create_task(self._attempt(newest, silence)))  # noqa: TID251 - kept in `tasks`
-                    pending.add(tasks[-1])
+                    pending.append(waits.start(self._attempt(newest, silence)))
                 following = next(untried, None)
                 wait_s = hedge_delay_s if self._request.is_read and following is not None else None
-                awaited = pending if following is None else pending | {silence}
-                done, unfinished = await asyncio.wait(awaited, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
-                pending = unfinished - {silence}
+                await waits.wait(pending if following is None else [*pending, silence], wait_s)
+                done = [task for task in pending if task.done()]
                 for finished in done:
+                    pending.remove(finished)
                     if (response := finished.result()) is not None:
                         return response
-                if newest is not None and done <= {silence}:
+                if newest is not None and not done:
                     self._pool.deprioritize(newest)
                 newest = following
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await waits.stop(pending)
         return None
 
-    async def _attempt(
-        self, endpoint: str, silence: asyncio.Future[NodeResponse | None] | None = None
-    ) -> NodeResponse | None:
+    async def _attempt(self, endpoint: str, silence: waits.Signal | None = None) -> NodeResponse | None:
         """Make one attempt. Return the successful response, or None if a retry may follow. Raise an error that is
         final.
 
-        For a lock request, the future `silence` is resolved if the node seems to be down, so that the caller can also
+        For a lock request, `silence` is signalled if the node seems to be down, so that the caller can also
         queue at another node.
         """
         request = self._request
@@ -356,9 +339,7 @@ class RequestAttempts:
         is_down = isinstance(error, NoNodeReachable) and not {"is_there", "is_lasting"} & set(error.fields)
         self._pool.was_reached |= is_down and self._policy.may_be_applied
 
-    async def _exchange(
-        self, endpoint: str, token: str, silence: asyncio.Future[NodeResponse | None] | None
-    ) -> NodeResponse:
+    async def _exchange(self, endpoint: str, token: str, silence: waits.Signal | None) -> NodeResponse:
         """Send one attempt. If there are other nodes, a write stops waiting once its node fails a probe."""
         request = self._request
         liveness = self._pool.liveness
@@ -374,11 +355,13 @@ class RequestAttempts:
         if self._first_exchange is None and endpoint in self._pool.stopping:
             raise NoNodeReachable("the node is shutting down")
         on_suspect = None if silence is None else lambda: _signal_silence(silence)
-        try:
-            async with liveness.monitoring(endpoint, on_suspect, lambda: self._waits_for_shutdown(endpoint)):
-                return await self._send(endpoint, token, deadline_s)
-        except TimeoutError as error:
-            raise OutcomeUnknown("the node stopped responding") from error
+        sending = self._send(endpoint, token, deadline_s)
+        response = await liveness.while_responsive(
+            endpoint, sending, on_suspect, lambda: self._waits_for_shutdown(endpoint)
+        )
+        if response is None:
+            raise OutcomeUnknown("the node stopped responding")
+        return response
 
     def _waits_for_shutdown(self, endpoint: str) -> bool:
         """Return True if only this node can report the write's outcome, and the node may be shutting down."""
@@ -392,7 +375,7 @@ class RequestAttempts:
             raise NoNodeReachable("timeout before the request was sent")
         call = self._prepare_call(endpoint, token, deadline_s) if exchange is None else exchange.call
         if exchange is None and self._may_pipeline(endpoint):
-            exchange = self._pool.pipeline.send(endpoint, call)
+            exchange = self._client.send(endpoint, call)
         if exchange is not None and (response := await self._result_of(exchange, deadline_s)) is not None:
             return response
         sent_s = self._now_s()
@@ -413,22 +396,19 @@ class RequestAttempts:
         values = "".join(request.headers.values())  # The pipeline does not escape header values.
         return values.isascii() and values.isprintable()
 
-    async def _result_of(self, exchange: Exchange | BlockingExchange, deadline_s: float) -> NodeResponse | None:
+    async def _result_of(self, exchange: Exchange, deadline_s: float) -> NodeResponse | None:
         """Wait for the response to a pipelined request, or return None if the request was not sent.
 
         Raise the errors that transport/connection_errors.py describes.
         """
         try:
-            async with asyncio.timeout_at(deadline_s):
-                while (result := await exchange.result) is Pending.SLOW:
-                    pass
-        except TimeoutError:
-            if exchange.connection is None:
-                raise NoNodeReachable("connection timeout") from None
-            reason = f"no response within {deadline_s - self._policy.began_s:.2g} s"
-            raise (ReadTimedOut if self._request.is_read else OutcomeUnknown)(reason) from None
+            result = await exchange.wait(deadline_s)
         finally:
             exchange.abandon()
+        if result is Pending.SLOW:
+            if not exchange.is_written:
+                raise NoNodeReachable("connection timeout")
+            raise timeout_error(self._request.method, deadline_s - self._policy.began_s)
         if isinstance(result, KvstoreError):
             raise result
         return result if isinstance(result, NodeResponse) else None
@@ -439,7 +419,7 @@ class RequestAttempts:
         pool = self._pool
         policy = self._policy
         if policy.key and self._may_have_id and not policy.may_be_applied:
-            self._id = self._id or pool.ids.issue(endpoint, is_on_loop=self._is_on_loop)
+            self._id = self._id or pool.ids.issue(endpoint)
             policy.key = policy.key if self._id is None else self._id.key
         call = build_call(request, policy, self._timeout_s, self._now_s(), deadline_s)
         if policy.key and not policy.key.startswith(request_ids.PREFIX) and pool.connections.uses_token(endpoint):
@@ -450,6 +430,6 @@ class RequestAttempts:
         return call
 
 
-def _signal_silence(silence: asyncio.Future[NodeResponse | None]) -> None:
+def _signal_silence(silence: waits.Signal) -> None:
     if not silence.done():
         silence.set_result(None)

@@ -67,7 +67,7 @@ class RetryPolicy:
         self._pool = pool
         self._request = request
         self._timeout_s = timeout_s
-        self._now_s = pool.loop.time
+        self._now_s = pool.now_s
         self.began_s = self._now_s()
         self.retry_window_start_s = self.began_s
         """The time at which the request's retry timeout starts. Time spent waiting in a lock's queue is not counted."""

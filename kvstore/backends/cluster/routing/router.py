@@ -16,13 +16,16 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import Context
 
 import msgspec
 
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview
+from kvstore.backends.scheduling import waits
 
 LEARN_AFTER = 10
 """The routing table is first loaded after this many routable requests.
@@ -50,10 +53,10 @@ FetchOverview = Callable[[str, float], Awaitable[bytes | None]]
 
 
 class Router:
-    """Routes the requests of one client. A Router must be created on an event loop.
+    """Routes the requests of one client.
 
-    first_endpoint(), note_response() and note_failure() may also be called from another thread. A race between threads
-    can only cause a worse choice of endpoint until the next refresh.
+    Any thread may use a router. A race between threads can only cause a worse choice of endpoint until the next
+    refresh. Without an event loop, a refresh makes progress whenever one of the client's blocking calls waits.
     """
 
     route_of = staticmethod(route_of)
@@ -62,7 +65,8 @@ class Router:
         self, endpoints: Sequence[str], fetch_overview: FetchOverview, source: random.Random | None = None
     ) -> None:
         self._endpoints = endpoints
-        self._loop = asyncio.get_running_loop()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._now_s: Callable[[], float] = time.monotonic
         self._is_closed = False
         self._load_balancers: set[str] = set()
         """The endpoints that appear to be load balancers, because several different nodes have responded through them.
@@ -75,20 +79,27 @@ class Router:
         self._next_refresh_s = float("inf")
         self._pause_s = REFRESH_RETRY_S
         self._is_stale = False
-        self._refresh_task: asyncio.Task[None] | None = None
+        self._refresh_task: waits.Task[None] | None = None
+        """The latest refresh that was started on the event loop."""
 
     @staticmethod
     def route_to_primary(key: bytes) -> Destination:
         """Return the destination for a request that should go to this key's primary."""
         return Destination(key, to_primary=True)
 
+    def open(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Refresh the routing table on this event loop from now on."""
+        self._loop = loop
+        self._now_s = loop.time
+        self._refresh_task = None
+        self._is_closed = False
+
     async def close(self) -> None:
         """Stop refreshing the routing table, and cancel a refresh that is in progress."""
         self._next_refresh_s = float("inf")
         self._is_closed = True
         if self._refresh_task is not None:
-            self._refresh_task.cancel()
-            await asyncio.wait([self._refresh_task])
+            await waits.stop([self._refresh_task])
 
     def use_endpoints(self, endpoints: Sequence[str]) -> None:
         """Route to these endpoints from now on. New endpoints are chosen after the next refresh, which follows soon."""
@@ -105,14 +116,13 @@ class Router:
         table = self._table
         if table is not None and table.all_are_replicas and not route.to_primary and not self._is_stale:
             return None
-        now_s = self._loop.time()
+        now_s = self._now_s()
         if self._routed_requests < LEARN_AFTER:
             self._routed_requests += 1
             if self._routed_requests >= LEARN_AFTER:
                 self._next_refresh_s = now_s
-        if now_s >= self._next_refresh_s and self._refresh_task is None:
-            with suppress(RuntimeError):  # Another thread has closed the client and its loop.
-                self._loop.call_soon_threadsafe(self._start_refresh)
+        if now_s >= self._next_refresh_s and not self._is_refreshing_on_loop():
+            self._start_refresh()
         return None if table is None else table.endpoint_for(route)
 
     # -- results of requests ----------------------------------------------------------------------------------------
@@ -150,21 +160,27 @@ class Router:
     # -- refreshing ------------------------------------------------------------------------------------------------
 
     def _start_refresh(self) -> None:
-        if self._is_closed or self._refresh_task is not None or self._loop.time() < self._next_refresh_s:
-            return
         self._is_stale = False
-        self._next_refresh_s = float("inf")
-        self._refresh_task = asyncio.create_task(self._refresh())  # noqa: TID251 - the task is kept
+        self._next_refresh_s = self._now_s() + REFRESH_INTERVAL_S  # This applies if the refresh is interrupted.
+        if self._loop is None:
+            waits.start(self._refresh(), outlives_call=True)
+        else:
+            with suppress(RuntimeError):  # Another thread has closed the client and its loop.
+                self._loop.call_soon_threadsafe(self._start_refresh_on_loop, context=Context())
+
+    def _start_refresh_on_loop(self) -> None:
+        if not self._is_closed and not self._is_refreshing_on_loop():
+            self._refresh_task = waits.start(self._refresh())
+
+    def _is_refreshing_on_loop(self) -> bool:
+        return self._refresh_task is not None and not self._refresh_task.done()
 
     async def _refresh(self) -> None:
         endpoints = self._endpoints
-        try:
-            overviews = await asyncio.gather(*(self._load_overview(endpoint) for endpoint in endpoints))
-            self._update_table(
-                {endpoint: overview for endpoint, overview in zip(endpoints, overviews, strict=True) if overview}
-            )
-        finally:
-            self._refresh_task = None
+        overviews = await waits.gather(map(self._load_overview, endpoints))
+        self._update_table(
+            {endpoint: overview for endpoint, overview in zip(endpoints, overviews, strict=True) if overview}
+        )
 
     async def _load_overview(self, endpoint: str) -> RoutingOverview | None:
         body = None if endpoint in self._load_balancers else await self._fetch_overview(endpoint, REFRESH_TIMEOUT_S)
@@ -185,4 +201,4 @@ class Router:
         self._pause_s = min(2 * self._pause_s, REFRESH_INTERVAL_S)
 
     def _jittered_deadline_s(self, seconds: float) -> float:
-        return self._loop.time() + seconds * self._random.uniform(1 - REFRESH_JITTER, 1 + REFRESH_JITTER)
+        return self._now_s() + seconds * self._random.uniform(1 - REFRESH_JITTER, 1 + REFRESH_JITTER)

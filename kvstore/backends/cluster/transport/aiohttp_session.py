@@ -1,7 +1,6 @@
-"""Uses aiohttp to send the requests that the small HTTP client in pipeline.py cannot send.
+"""Uses aiohttp for the requests that the small HTTP client does not send, which are streams and requests to etcd.
 
-Those are streams, requests to etcd, requests to a proxy that requires a user name and a password, and requests with
-header values that are not printable ASCII. connection_errors.py describes the errors.
+connection_errors.py describes the errors.
 """
 
 from __future__ import annotations
@@ -58,14 +57,11 @@ class AiohttpSession:
             middlewares=(_send_once,),
         )
 
-    async def send(self, endpoint: str, url: str, call: Call, timeout_s: float, connect_s: float) -> NodeResponse:
-        """Send one request, and return the response. Raise TimeoutError or KvstoreError if no response arrives.
-
-        `url` is the endpoint together with its user name and password, if it has any.
-        """
+    async def send(self, endpoint: str, call: Call, timeout_s: float, connect_s: float) -> NodeResponse:
+        """Send one request, and return the response. Raise TimeoutError or KvstoreError if no response arrives."""
         limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=connect_s)
         try:
-            async with self.request(call.method, url + call.target, limits, call.headers, call.body) as response:
+            async with self.request(call.method, endpoint + call.target, limits, call.headers, call.body) as response:
                 return NodeResponse(response.status, response.headers, await response.read(), endpoint)
         except TimeoutError:  # Some timeout errors are also ClientErrors, and must not be caught below.
             raise

@@ -1,245 +1,192 @@
-"""Sends one short request from the calling thread, which saves a synchronous call two thread switches.
+"""The small HTTP client (small_client.py) for blocking calls, which run on their caller's thread.
 
-The thread blocks only briefly. If the response takes longer, the event loop takes over the same socket, so the request
-is not sent again. kvstore/client/sync/calling_thread.py decides which calls are sent this way.
+A call takes a connection out of the pool, and puts it back only after a complete response. The pool needs no lock, and
+a connection whose exchange was interrupted is never used again.
 """
 
 from __future__ import annotations
 
-import asyncio
-import select
-import socket
 import ssl
 import time
-from urllib.parse import urlsplit
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Mapping
+from contextlib import suppress
 
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, NOT_HTTP, lost_response_error
+from kvstore.backends.cluster.transport.blocking_connection import BlockingConnection, Resolver
+from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, lost_response_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending, encode_request
-from kvstore.backends.cluster.transport.pipeline import SLOW_S, Pipeline
+from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser
-from kvstore.backends.cluster.transport.sockets import (
-    IDLE_TIMEOUT_S,
-    close_in_forked_child,
-    is_unusable,
-    new_keepalive_socket,
-)
+from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
+from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S
 from kvstore.backends.credentials import Credentials
+from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE, suspend
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
-
-CONNECT_S = 0.1
-"""The timeout of the TCP handshake, and of the TLS handshake. A slower node is contacted from the event loop instead.
-"""
-RECONNECT_S = 5.0
-"""After a failed or wasted handshake, calls that need a new connection to that endpoint use the event loop for this
-long.
-"""
-_READ_BYTES = 64 << 10
-"""The size of a socket read. It exceeds a TLS record, so that no decrypted bytes stay buffered where poll() misses
-them.
-"""
-_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+from kvstore.storage.interruptions import raise_if_interruption
 
 
-class BlockingConnection:
-    """A socket on which one thread at a time sends a request and waits for the response."""
+class BlockingTransport(SmallClient[BlockingConnection]):
+    """Pools the connections of one client's blocking calls. Any number of threads and greenlets may use it."""
 
-    def __init__(self, endpoint: str, connected: socket.socket, *, is_accepted: bool) -> None:
-        self.endpoint = endpoint
-        self.socket = connected
-        self.is_accepted = is_accepted
-        """Whether the node is certain to respond on this connection even if it shuts down. See open_ports.py."""
-        self.host = urlsplit(endpoint).netloc
-        self.last_used_s = time.monotonic()
-        self.poll = select.poll()
-        self.poll.register(connected, select.POLLIN)
+    def __init__(
+        self, addresses: KnownAddresses, credentials: Credentials, on_response: OnResponse, open_ports: OpenPorts
+    ) -> None:
+        super().__init__(addresses, credentials, on_response, open_ports)
+        self._resolver = Resolver()
+        self._idle: defaultdict[str, deque[BlockingConnection]] = defaultdict(deque)
+        """The idle connections to each endpoint, with the most recently used one last."""
 
-    def is_usable(self) -> bool:
-        """Return False if this idle connection is too old, or if the other end has closed it or sent something."""
-        return time.monotonic() - self.last_used_s < IDLE_TIMEOUT_S and not self.poll.poll(0)
-
-
-class BlockingPool:
-    """A pool of blocking sockets for synchronous callers. It keeps at most one idle connection per endpoint."""
-
-    def __init__(self, addresses: KnownAddresses, credentials: Credentials, pipeline: Pipeline) -> None:
-        self._addresses = addresses
-        self.credentials = credentials
-        self.pipeline = pipeline
-        self._idle: dict[str, BlockingConnection] = {}
-        self._not_before_s: dict[str, float] = {}
-        self._is_closed = False
-
-    def take(self, endpoint: str) -> BlockingConnection | None:
-        """Return an idle or a new connection, or None if the request should go through the event loop."""
-        if (connection := self._idle.pop(endpoint, None)) is not None:
-            if connection.is_usable():
-                return connection
-            connection.socket.close()
-        if self._is_closed or time.monotonic() < self._not_before_s.get(endpoint, 0.0):
-            return None
-        if (address := self._addresses.fresh(endpoint)) is None:  # A DNS lookup would block without a timeout.
-            self.pipeline.resolve_soon(endpoint)
-            return None
-        try:
-            connected = self._connect(endpoint, address)
-        except (OSError, ValueError):  # The event loop tries again, and reports the error.
-            self.pause_connecting(endpoint)
-            return None
-        return BlockingConnection(endpoint, connected, is_accepted=self.pipeline.open_ports.is_open(endpoint))
-
-    def pause_connecting(self, endpoint: str) -> None:
-        """Open no connection to this endpoint for the next RECONNECT_S seconds."""
-        self._not_before_s[endpoint] = time.monotonic() + RECONNECT_S
+    def send(self, endpoint: str, call: Call) -> BlockingExchange:
+        """Start to send an API call on an idle connection. Its result is Pending.NOT_SENT if there is none."""
+        credentials = self._credentials.headers()
+        return BlockingExchange(self, endpoint, self._take_idle(endpoint), call, credentials, True)
 
     def put_back(self, connection: BlockingConnection) -> None:
-        """Keep a connection for the next request, or close it if the endpoint already has an idle connection."""
-        if self._idle.setdefault(connection.endpoint, connection) is not connection or self._is_closed:
-            connection.socket.close()
+        """Keep a connection for a later request, and close one that has been idle for too long."""
+        idle = self._idle[connection.endpoint]
+        idle.append(connection)
+        if self.is_closed:
+            self.close_idle_connections()
+        elif len(idle) > 1:
+            with suppress(IndexError):  # Other threads have taken the connections.
+                if connection.last_used_s - idle[0].last_used_s > IDLE_TIMEOUT_S:
+                    idle.popleft().close()
 
     def close(self) -> None:
-        """Close the idle connections. A connection that is in use is closed when its request ends."""
-        self._is_closed = True
-        for endpoint in list(self._idle):
-            if (connection := self._idle.pop(endpoint, None)) is not None:
-                connection.socket.close()
+        """Close the idle connections, and each busy one when its request ends."""
+        self.is_closed = True
+        self.close_idle_connections()
 
-    def _connect(self, endpoint: str, address: tuple[str, int]) -> socket.socket:
-        family = socket.AF_INET6 if len(address) > 2 else socket.AF_INET
-        sock = new_keepalive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
+    def close_idle_connections(self) -> None:
+        """Close this process's copies of the idle connections. In a forked child, that does not disturb the parent."""
+        for idle in list(self._idle.values()):
+            with suppress(IndexError):
+                while True:
+                    idle.pop().close()
+
+    def _take_idle(self, endpoint: str) -> BlockingConnection | None:
+        idle = self._idle[endpoint]
         try:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.settimeout(CONNECT_S)
-            sock.connect(address)
-            if (url := urlsplit(endpoint)).scheme == "https":
-                context = self.credentials.context()
-                secured = context.wrap_socket(sock, server_hostname=url.hostname, do_handshake_on_connect=False)
-                sock = secured
-                close_in_forked_child(secured)
-                secured.do_handshake()
-            sock.setblocking(False)
-            if is_unusable(sock.fileno(), is_new=True):
-                raise ConnectionResetError(CLOSED_BEFORE_REQUEST)
-        except BaseException:
-            sock.close()
-            raise
-        return sock
+            while not (connection := idle.pop()).is_usable():
+                connection.close()
+        except IndexError:
+            return None
+        return connection
+
+    async def _connect_by_name(self, endpoint: str, deadline_s: float, connect_s: float) -> BlockingConnection:
+        addresses = self._resolver.addresses_of(endpoint)
+        context = self._credentials.context() if endpoint.startswith("https:") else None
+        deadline_s = min(deadline_s, time.monotonic() + connect_s)
+        connection = await BlockingConnection.open(endpoint, addresses, context, deadline_s)
+        connection.is_accepted = self.open_ports.is_open(endpoint)
+        self._addresses.remember(endpoint, connection.address)
+        return connection
+
+    def _write_alone(self, connection: BlockingConnection, call: Call) -> BlockingExchange:
+        return BlockingExchange(self, connection.endpoint, connection, call, {}, False)
 
 
 class BlockingExchange:
-    """One HTTP request that is sent from the caller's thread. If the response is slow, the event loop takes over."""
+    """One HTTP request of a blocking call. It owns its connection until the response is complete."""
 
-    def __init__(self, pool: BlockingPool, connection: BlockingConnection, call: Call) -> None:
-        self._pool = pool
-        self.connection = connection
-        self.endpoint = connection.endpoint
-        self.call = call
+    __slots__ = ("_connection", "_is_reported", "_outcome", "_parser", "_transport", "call", "endpoint", "is_written")
+
+    def __init__(
+        self,
+        transport: BlockingTransport,
+        endpoint: str,
+        connection: BlockingConnection | None,
+        call: Call,
+        credentials: Mapping[str, str],
+        is_reported: bool,
+    ) -> None:
+        """Queue the request on the connection. If `is_reported`, the response also goes to `transport.on_response`."""
+        self._transport = transport
+        self._connection = connection
+        self._is_reported = is_reported
         self._parser = ResponseParser()
-        self._unsent = b""
-        self._outcome: ExchangeResult = Pending.SLOW
-        self._future: asyncio.Future[ExchangeResult] | None = None
-        self._is_watched = False
-
-    def send_and_wait(self) -> ExchangeResult:
-        """Send the request, and block until the response is complete or SLOW_S has passed."""
-        connection = self.connection
-        if not connection.is_accepted and self._pool.pipeline.open_ports.needs_accepted_connection(self.call):
-            self._pool.pause_connecting(self.endpoint)  # On a slow network, every write would waste a handshake.
-            self._finish(Pending.NOT_SENT, is_reusable=False)
-            return self._outcome
-        self._unsent = encode_request(self.call, connection.host, self._pool.credentials.headers())
-        connection.last_used_s = time.monotonic()
-        deadline_s = connection.last_used_s + SLOW_S
-        left_s = SLOW_S
-        self._write()
-        while self._outcome is Pending.SLOW and not self._unsent and left_s > 0 and connection.poll.poll(left_s * 1000):
-            self._read()
-            left_s = deadline_s - time.monotonic()
-        return self._outcome
+        self._outcome: ExchangeResult = Pending.NOT_SENT
+        self.endpoint = endpoint
+        self.call = call
+        self.is_written = connection is not None
+        if connection is not None:
+            self._outcome = Pending.SLOW
+            connection.queue(encode_request(call, connection.host, credentials))
+            connection.last_used_s = time.monotonic()
 
     @property
-    def result(self) -> asyncio.Future[ExchangeResult]:
-        """Return a future for the response, and hand the socket over to the event loop. Call this on the event loop."""
-        if self._future is None:
-            loop = self._pool.pipeline.loop
-            self._future = loop.create_future()
-            if self._outcome is Pending.SLOW:
-                self._is_watched = True
-                loop.add_reader(self.connection.socket.fileno(), self._read)
-                if self._unsent:
-                    loop.add_writer(self.connection.socket.fileno(), self._write)
-            else:
-                self._future.set_result(self._outcome)
-        return self._future
+    def result(self) -> Awaitable[ExchangeResult]:
+        return self.wait(time.monotonic() + SLOW_S)
+
+    async def wait(self, deadline_s: float) -> ExchangeResult:
+        """Send the request and read the response. Return Pending.SLOW at the deadline."""
+        while (connection := self._connection) is not None:
+            try:
+                if connection.unsent:
+                    self._write(connection)
+                events = READABLE | WRITABLE if connection.unsent else READABLE
+                if self._connection is not None and await suspend(deadline_s, connection.fd, events):
+                    self._read(connection)
+            except OSError as error:
+                raise_if_interruption(error)
+                self._fail(connection, str(error), error)
+            if self._connection is not None and time.monotonic() >= deadline_s:
+                break
+        return self._outcome
 
     def abandon(self) -> None:
-        """Stop waiting, and close the connection if the response is still missing."""
-        self._fail("the request was cancelled")
+        """Close the connection if the response is still missing."""
+        if (connection := self._connection) is not None:
+            self._connection = None
+            connection.close()
 
-    def _handle_socket_error(self, error: OSError) -> None:
-        if type(error) is TimeoutError and error.errno is None:  # The error came from a signal handler.
-            raise error
-        self._fail(str(error), error)
-
-    def _write(self) -> None:
+    def _write(self, connection: BlockingConnection) -> None:
         try:
-            self._unsent = self._unsent[self.connection.socket.send(self._unsent) :]
-        except _WOULD_BLOCK:
-            return
-        except (ConnectionError, ssl.SSLEOFError):  # A node does not run a request that it has not received in full.
-            self._finish(Pending.NOT_SENT, is_reusable=False)
-            return
-        except OSError as error:
-            self._handle_socket_error(error)
-            return
-        if self._is_watched and not self._unsent:
-            self._pool.pipeline.loop.remove_writer(self.connection.socket.fileno())
+            connection.flush()
+        except ConnectionError:  # The server may have sent an error or a TLS alert before it closed the connection.
+            self._read(connection)
+            if self._connection is not None:
+                raise
 
-    def _read(self) -> None:
+    def _read(self, connection: BlockingConnection) -> None:
+        if (data := connection.receive()) is None:
+            return
         parser = self._parser
         try:
-            if data := self.connection.socket.recv(_READ_BYTES):
-                parser.feed(data)
-            else:
-                parser.feed_eof()
-        except _WOULD_BLOCK:
-            return
-        except OSError as error:
-            self._handle_socket_error(error)
-            return
+            parser.feed(data) if data else parser.feed_eof()
         except (ValueError, IndexError):
-            self._fail(NOT_HTTP)
+            self._outcome = lost_response_error(self.call.method, NOT_HTTP)
+            self.abandon()
             return
         if parser.is_complete:
-            now_s = time.monotonic()
-            self._pool.pipeline.on_response(self.endpoint, parser.headers, now_s - self.connection.last_used_s)
-            self._pool.pipeline.open_ports.note_response(self.endpoint, parser.headers, self.connection.last_used_s)
-            self.connection.is_accepted = True
-            self.connection.last_used_s = now_s
-            response = NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
-            self._finish(response, is_reusable=parser.is_reusable and not self._unsent)
+            self._complete(connection)
         elif not data:
-            self._fail("Server disconnected")
+            self._fail(connection, "Server disconnected")
 
-    def _fail(self, reason: str, error: OSError | None = None) -> None:
-        if self._outcome is not Pending.SLOW:
-            return
-        if tls_reason := certificate_failure(
-            error
-        ):  # In TLS 1.3, a client certificate is refused after the request is written.
-            self._finish(certificate_error(tls_reason), is_reusable=False)
+    def _complete(self, connection: BlockingConnection) -> None:
+        parser = self._parser
+        transport = self._transport
+        now_s = time.monotonic()
+        self._outcome = NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
+        transport.open_ports.note_response(self.endpoint, parser.headers, connection.last_used_s)
+        if self._is_reported:
+            transport.on_response(self.endpoint, parser.headers, now_s - connection.last_used_s)
+        if parser.is_reusable and not connection.unsent:  # A response may arrive before a large request is written.
+            self._connection = None
+            connection.is_accepted = True
+            connection.last_used_s = now_s
+            transport.put_back(connection)
         else:
-            self._finish(lost_response_error(self.call.method, reason), is_reusable=False)
+            self.abandon()
 
-    def _finish(self, outcome: ExchangeResult, *, is_reusable: bool) -> None:
-        self._outcome = outcome
-        if self._is_watched and (fd := self.connection.socket.fileno()) >= 0:  # A fork closes the child's copy.
-            self._pool.pipeline.loop.remove_reader(fd)
-            self._pool.pipeline.loop.remove_writer(fd)
-        if is_reusable:
-            self._pool.put_back(self.connection)
+    def _fail(self, connection: BlockingConnection, reason: str, error: OSError | None = None) -> None:
+        # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
+        if isinstance(error, ssl.SSLError) and (tls_reason := certificate_failure(error)):
+            self._outcome = certificate_error(tls_reason)
+        elif connection.unsent:  # A node does not run a request that it has not received in full.
+            self._outcome = Pending.NOT_SENT
         else:
-            self.connection.socket.close()
-        if self._future is not None and not self._future.done():
-            self._future.set_result(outcome)
+            self._outcome = lost_response_error(self.call.method, reason)
+        self.abandon()

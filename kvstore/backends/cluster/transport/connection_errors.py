@@ -18,7 +18,7 @@ from kvstore.api.connection_problems import CERTIFICATE, PROTOCOL
 from kvstore.backends.cluster.transport.messages import READ_METHODS
 from kvstore.backends.cluster.transport.sockets import port_of
 from kvstore.backends.tls_errors import certificate_failure, handshake_failure
-from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed
+from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
 DEFAULT_NODE_PORT = 7001
 """The default HTTP port of a node, which an error suggests if the endpoint has no port."""
@@ -33,6 +33,12 @@ CLOSED_BEFORE_REQUEST = "the server closed the connection before the request was
 def lost_response_error(method: str, reason: str) -> KvstoreError:
     """Return the error for a request that was sent and got no response."""
     return ReadFailed(reason) if method in READ_METHODS else OutcomeUnknown(reason)
+
+
+def timeout_error(method: str, waited_s: float) -> KvstoreError:
+    """Return the error for a request that was sent and whose response did not arrive in time."""
+    reason = f"no response within {waited_s:.2g} s"
+    return ReadTimedOut(reason) if method in READ_METHODS else OutcomeUnknown(reason)
 
 
 def connect_error(error: BaseException, endpoint: str) -> NoNodeReachable:
@@ -61,7 +67,10 @@ def connect_error(error: BaseException, endpoint: str) -> NoNodeReachable:
 
 def port_hint(endpoint: str) -> str:
     """Return advice to append to a connection error if the endpoint has no port, and otherwise an empty string."""
-    if urlsplit(endpoint).port is None:
+    url = urlsplit(endpoint)
+    if url.port is None and url.netloc.endswith((".db", ".sqlite", ".sqlite3")):
+        return f"; for a local file, use file:{url.netloc}"
+    if url.port is None:
         port = port_of(endpoint)
         return f"; the endpoint has no port, so port {port} was used, but a node's default port is {DEFAULT_NODE_PORT}"
     return ""

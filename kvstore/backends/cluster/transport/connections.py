@@ -4,8 +4,8 @@ Each process has its own connections. An idle connection is checked before it is
 closes idle connections after a few seconds and when it restarts. The event loop would notice that only in its next
 iteration, and a write sent before then would have an unknown outcome.
 
-Requests to nodes use the small HTTP client in pipeline.py. Importing aiohttp takes longer than running a command, so
-aiohttp is loaded only for requests that the pipeline cannot send (see aiohttp_session.py).
+Requests to nodes use the small HTTP client (small_client.py). Importing aiohttp takes longer than running a command, so
+aiohttp is loaded only for streams and for etcd (see aiohttp_session.py).
 """
 
 from __future__ import annotations
@@ -13,53 +13,59 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
+import re
 import weakref
+from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from io import BytesIO
 from types import MappingProxyType
 from typing import TYPE_CHECKING
+from urllib.parse import unquote
 
 from kvstore.api.addresses import parse_endpoints, without_user
 from kvstore.api.shared_calls import Call
+from kvstore.backends.cluster.transport.connection_errors import timeout_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
-from kvstore.backends.cluster.transport.messages import READ_METHODS, NodeResponse, trace_headers
+from kvstore.backends.cluster.transport.messages import NodeResponse, trace_headers
 from kvstore.backends.cluster.transport.sockets import CONNECT_TIMEOUT_S, FAILOVER_CONNECT_TIMEOUT_S
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
-from kvstore.errors import OutcomeUnknown, ReadTimedOut
+from kvstore.backends.scheduling import waits
 
 if TYPE_CHECKING:
     import aiohttp
 
     from kvstore.backends.cluster.transport.aiohttp_session import AiohttpSession
+    from kvstore.backends.cluster.transport.blocking import BlockingTransport
     from kvstore.backends.cluster.transport.pipeline import Pipeline
 
 _NO_COMPRESSION = {"Accept-Encoding": "identity"}
 """Asks for uncompressed responses, so that the bytes of a value arrive exactly as they are stored."""
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 
 
 class Connections:
-    """A client's HTTP connections to a set of endpoints. Use an instance on one event loop."""
+    """A client's HTTP connections to a set of endpoints. It serves one event loop and any blocking calls."""
 
     def __init__(self, endpoints: str | Iterable[str], credentials: Credentials = NO_CREDENTIALS) -> None:
         """Check the endpoints and credentials. Raise ValueError for an invalid endpoint or an unusable credentials
         file.
         """
-        self._urls = {without_user(url): url for url in parse_endpoints(endpoints, credentials.scheme)}
-        """The full URL of each endpoint.
-
-        A URL may have a user name and password for a proxy, which are sent instead of the access token.
-        """
-        self.endpoints = tuple(self._urls)
+        urls = {without_user(url): url for url in parse_endpoints(endpoints, credentials.scheme)}
+        self.endpoints = tuple(urls)
+        self._proxy_logins = {endpoint: _basic_authorization(url) for endpoint, url in urls.items() if url != endpoint}
+        """The Authorization header of each endpoint whose URL has a user name. It replaces the access token."""
         credentials.check(self.endpoints)
         self.credentials = credentials
         self.addresses = KnownAddresses()
+        self.blocking: BlockingTransport | None = None
+        """Sends the requests of blocking calls. The owner sets it, if there are such calls."""
         self._release: Callable[[], object] = lambda: None
 
     def open(self, pipeline: Pipeline | None = None) -> None:
         """Prepare for requests on the running event loop.
 
-        Without a `pipeline` (the lightweight HTTP client), all requests are sent with aiohttp.
+        Without a `pipeline` (the small HTTP client), all requests are sent with aiohttp.
 
         Call this method again on a new loop if the previous loop has ended or belongs to a parent process.
         """
@@ -94,7 +100,7 @@ class Connections:
 
     def uses_token(self, endpoint: str) -> bool:
         """Return True if requests to this endpoint carry the access token, and False if its URL has a password."""
-        return self._urls.get(endpoint, endpoint) == endpoint
+        return endpoint not in self._proxy_logins
 
     async def send(
         self,
@@ -115,14 +121,14 @@ class Connections:
         connect_s = CONNECT_TIMEOUT_S if len(self.endpoints) == 1 else FAILOVER_CONNECT_TIMEOUT_S
         connect_s = min(connect_s, timeout_s / 2)
         call = Call(method, target, self._headers(endpoint, headers, with_token), body)
-        pipeline = self._pools.pipeline
+        if _CONTROL_CHARACTER.search("".join([target, *call.headers.values()])):
+            raise ValueError("Invalid request: a header contains a control character. Nothing was sent.")
+        if (small_client := self.blocking if waits.is_blocking() else self._pools.pipeline) is not None:
+            return await small_client.send_alone(endpoint, call, timeout_s, connect_s)
         try:
-            if pipeline is not None and self.uses_token(endpoint) and _is_plain(call):
-                return await pipeline.send_alone(endpoint, call, timeout_s, connect_s)
-            return await self._session().send(endpoint, self._urls.get(endpoint, endpoint), call, timeout_s, connect_s)
+            return await self._session().send(endpoint, call, timeout_s, connect_s)
         except TimeoutError as error:
-            reason = f"no response within {timeout_s:.2g} s"
-            raise ReadTimedOut(reason) if method in READ_METHODS else OutcomeUnknown(reason) from error
+            raise timeout_error(method, timeout_s) from error
 
     def stream(
         self, endpoint: str, target: str, headers: Mapping[str, str], silence_s: float
@@ -144,11 +150,11 @@ class Connections:
         with_token: bool,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         """Send one request with aiohttp, and let the caller read the response. aiohttp's errors may be raised too."""
-        url = self._urls.get(endpoint, endpoint) + target
+        url = endpoint + target
         return self._session().request(method, url, timeout, self._headers(endpoint, headers, with_token), body)
 
     def _headers(self, endpoint: str, headers: Mapping[str, str], with_token: bool) -> dict[str, str]:
-        authorization = self.credentials.headers() if with_token and self.uses_token(endpoint) else {}
+        authorization = self._proxy_logins.get(endpoint) or (self.credentials.headers() if with_token else {})
         return {**_NO_COMPRESSION, **authorization, **trace_headers(), **headers}
 
     def _session(self) -> AiohttpSession:
@@ -173,10 +179,12 @@ class _Pools:
         self.is_closed = False
 
 
-def _is_plain(call: Call) -> bool:
-    """Return True if a request is simple enough for the lightweight HTTP client, and so does not need aiohttp."""
-    text = "".join([call.target, *call.headers.values()])
-    return call.method != "HEAD" and text.isascii() and text.isprintable() and " " not in call.target
+def _basic_authorization(url: str) -> dict[str, str]:
+    """Return the Authorization header for the user name and password in a URL."""
+    user, _, password = url.partition("://")[2].rpartition("@")[0].partition(":")
+    login = f"{unquote(user)}:{unquote(password)}"
+    encoded = login.encode("latin-1" if max(login) <= "\xff" else "utf-8")
+    return {"Authorization": f"Basic {b64encode(encoded).decode()}"}
 
 
 def _release_pools(pools: _Pools, loop: asyncio.AbstractEventLoop, pid: int) -> None:

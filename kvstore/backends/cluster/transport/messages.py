@@ -38,7 +38,7 @@ class Pending(Enum):
     """The reason why a pipelined request has neither a response nor an error yet."""
 
     SLOW = "slow"
-    """The request is still in progress. Await `Exchange.result` again."""
+    """The request is still in progress."""
     NOT_SENT = "not sent"
     """The request had no effect, and the caller should send it with Connections.send() instead."""
 

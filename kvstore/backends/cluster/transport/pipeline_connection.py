@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Protocol, cast
 from urllib.parse import urlsplit
 
@@ -21,6 +21,7 @@ from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_R
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending, encode_request
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers
+from kvstore.backends.cluster.transport.small_client import OnResponse
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, is_unusable
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
@@ -28,10 +29,6 @@ from kvstore.errors import NoNodeReachable
 _JSON = {"Content-Type": "application/json"}
 _encode = msgspec.json.Encoder().encode
 _decode_lines = msgspec.json.Decoder(CallResponse).decode_lines
-
-
-OnResponse = Callable[[str, Mapping[str, str], float], None]
-"""A callback that receives the endpoint, headers and duration of each unstreamed HTTP response to Pipeline.send()."""
 
 
 class ConnectionOwner(Protocol):
@@ -52,7 +49,7 @@ class ConnectionOwner(Protocol):
         ...
 
 
-class Exchange:
+class PipelineExchange:
     """One API call that is queued or in flight in the HTTP client, and the future for its response."""
 
     __slots__ = ("call", "connection", "endpoint", "result")
@@ -63,6 +60,20 @@ class Exchange:
         self.result = result
         self.connection: PipelineConnection | None = None
         """The connection to which the call was written, or None if the call has not been written yet."""
+
+    @property
+    def is_written(self) -> bool:
+        return self.connection is not None
+
+    async def wait(self, deadline_s: float) -> ExchangeResult:
+        """Return the result, or Pending.SLOW at the deadline."""
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                while (result := await self.result) is Pending.SLOW:
+                    pass
+        except TimeoutError:
+            return Pending.SLOW
+        return result
 
     def resolve(self, result: ExchangeResult) -> None:
         """Set the result, unless there is one already or the caller has stopped waiting."""
@@ -78,7 +89,7 @@ class Exchange:
             self.connection.close_if_abandoned()
 
 
-def resolve_all(exchanges: list[Exchange], result: ExchangeResult) -> None:
+def resolve_all(exchanges: list[PipelineExchange], result: ExchangeResult) -> None:
     """Complete all these pending calls with the same result."""
     for exchange in exchanges:
         exchange.resolve(result)
@@ -94,7 +105,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self.endpoint = endpoint
         self._fd = sock.fileno()
         self._host = urlsplit(endpoint).netloc
-        self._exchanges: list[Exchange] = []
+        self._exchanges: list[PipelineExchange] = []
         self._parser = ResponseParser()
         self._partial_line = b""
         self._is_new = True
@@ -128,7 +139,9 @@ class PipelineConnection(asyncio.BufferedProtocol):
             return certificate_error(reason)
         return NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
 
-    def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
+    def write(
+        self, exchanges: list[PipelineExchange], credentials: Mapping[str, str], *, is_reported: bool = True
+    ) -> None:
         """Send one API call as an ordinary HTTP request, or combine several calls into one POST /v1/calls request.
 
         If `is_reported` is set, the response is also passed to the pipeline's `on_response` callback.

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import select
 import socket
+import sys
 import weakref
-from typing import TYPE_CHECKING
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from kvstore.backends.unpatched import unpatched
+from kvstore.storage.unpatched import unpatched
 
 if TYPE_CHECKING:
     import aiohttp
@@ -21,6 +23,10 @@ FAILOVER_CONNECT_TIMEOUT_S = 0.6
 
 On a healthy network a node accepts a connection within milliseconds, so it soon pays to try the next node instead.
 """
+NEXT_ADDRESS_S = 0.25
+"""When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""
+LOOKUP_FLAGS = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG
+"""The flags for getaddrinfo(). With AI_ADDRCONFIG, a Windows machine that is offline cannot resolve localhost."""
 TLS_ALERT_WAIT_S = 0.1
 """How long to wait, after a connection was closed, for the event loop to read a TLS alert that has already arrived."""
 IDLE_TIMEOUT_S = 4.0
@@ -36,25 +42,34 @@ _HUNG_UP = getattr(select, "POLLRDHUP", 0)
 Only Linux has POLLRDHUP. Other systems rely on POLLHUP, which poll() always reports and which covers most cases.
 """
 
-_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+_sockets: weakref.WeakSet[socket.SocketType] = weakref.WeakSet()
 """The sockets that a forked child process must close."""
 
 
 def new_keepalive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
-    """Create a socket with TCP keepalive enabled, so that the operating system notices if the other end disappears."""
-    family, kind, protocol = address[:3]
-    sock: socket.socket = unpatched("socket", "socket")(family, kind, protocol)
+    """Create a socket for an event loop, and prepare it with prepare_socket()."""
+    sock: socket.socket = unpatched("socket", "socket")(*address[:3])
+    prepare_socket(sock)
+    return sock
+
+
+def prepare_socket(sock: socket.SocketType) -> None:
+    """Enable TCP keepalive, which notices if the other end disappears, and make a forked child close its copy."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in KEEP_ALIVE.items():
         if hasattr(socket, name):  # macOS has TCP_KEEPALIVE in place of TCP_KEEPIDLE
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-    close_in_forked_child(sock)
-    return sock
-
-
-def close_in_forked_child(sock: socket.socket) -> None:
-    """Make a forked child close its copy of this socket."""
     _sockets.add(sock)
+
+
+def literal_address(endpoint: str) -> list[Any]:
+    """Return what getaddrinfo() would if the endpoint's host is an IP address, and otherwise an empty list."""
+    host = urlsplit(endpoint).hostname or ""
+    try:
+        family = socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6
+    except ValueError:
+        return []
+    return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port_of(endpoint)))]
 
 
 def port_of(endpoint: str) -> int:
@@ -65,7 +80,7 @@ def port_of(endpoint: str) -> int:
 
 def is_unusable(fd: int, is_new: bool) -> bool:
     """Return True if the other end has closed this socket, or has sent data on a connection that was idle."""
-    if not hasattr(select, "poll"):
+    if not hasattr(select, "POLLIN"):
         # Windows has only select(), which cannot tell a closed connection from a greeting on a new one.
         return not is_new and bool(unpatched("select", "select")([fd], [], [], 0)[0])
     poll = unpatched("select", "poll")()

@@ -39,13 +39,16 @@ def client_thread_count() -> int:
     return sum(thread.name == "kvstore client" for thread in threading.enumerate())
 
 
-def test_threads_share_one_client_with_one_background_thread(serve: Serve) -> None:
+def test_threads_share_one_client_and_only_a_lease_starts_a_thread(serve: Serve) -> None:
     before = client_thread_count()
-    with kvstore.connect(serve(ScriptedNode(VALUE))) as client, ThreadPoolExecutor(THREADS) as pool:
+    node = ScriptedNode(lambda request: VALUE if request.method == "GET" else GRANTED)
+    with kvstore.connect(serve(node)) as client, ThreadPoolExecutor(THREADS) as pool:
         values = list(pool.map(client.get, map(str, range(200))))
         assert [value and value.text for value in values] == ["v"] * 200
-        assert client_thread_count() == before + 1
-    assert client_thread_count() == before
+        assert client_thread_count() <= before
+        list(pool.map(lambda name: client.lock(name).acquire(), "abcdefgh"))
+        assert client_thread_count() == 1
+    wait_until(lambda: client_thread_count() <= before, "the client's thread to end", 10)
     with pytest.raises(RuntimeError, match="closed"):
         client.get("k")
     client.close()
@@ -56,12 +59,6 @@ def test_sync_client_raises_the_errors_of_the_async_client(serve: Serve) -> None
     with kvstore.connect(urls) as client, pytest.raises(kvstore.Exists) as caught:
         client.put("k", "v", create=True)
     assert caught.value.version == "3"
-
-
-def test_no_thread_starts_before_the_first_call() -> None:
-    before = client_thread_count()
-    kvstore.connect(["http://127.0.0.1:1"])
-    assert client_thread_count() == before
 
 
 @pytest.mark.parametrize("endpoints", [[], "", ["http://"], ["ftp://h:1"]])
@@ -89,8 +86,8 @@ async def test_async_with_returns_the_async_client(serve: Serve) -> None:
 
 def test_garbage_collected_client_stops_its_thread(serve: Serve) -> None:
     before = client_thread_count()
-    client = kvstore.connect(serve(ScriptedNode(VALUE)))
-    client.get("k")
+    client = kvstore.connect(serve(ScriptedNode(GRANTED)))
+    client.lock("l").acquire()
     entry = client.list()
     del client, entry
     gc.collect()
@@ -195,10 +192,10 @@ except KeyboardInterrupt:
 
 
 FORKING_PROGRAM = """
-import kvstore, os, sys
+import ctypes, kvstore, os, sys
 
 def succeeds_in_child(work):
-    child = os.fork()
+    child = FORK()
     if child == 0:
         try:
             os._exit(0 if work() else 1)
@@ -220,13 +217,18 @@ assert works(client)
 assert succeeds_in_child(lambda: works(client) and succeeds_in_child(lambda: works(client))), "used before the fork"
 assert succeeds_in_child(closes), "closed in the child"
 assert succeeds_in_child(lambda: works(client) and closes()) and works(client), "used and closed in the child"
-child = os.fork()
+child = FORK()
 if child == 0:
     works(client)
     sys.exit(0)  # Unlike os._exit(), this runs the interpreter's exit handlers.
 assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 assert works(client)
 """
+
+
+FORKS = pytest.mark.parametrize(
+    "fork", ["os.fork", "ctypes.PyDLL(None).fork"], ids=["with Python's hooks", "without them, as in uWSGI"]
+)
 
 
 def run_without_errors(program: str) -> None:
@@ -242,20 +244,27 @@ def run_without_errors(program: str) -> None:
     assert not process.stderr or is_gevent_warning, process.stderr
 
 
-def test_forked_processes_use_their_own_connections(serve: Serve) -> None:
+@FORKS
+def test_forked_processes_use_their_own_connections(serve: Serve, fork: str) -> None:
     node = ScriptedNode(lambda request: VALUE if request.method == "GET" else WRITTEN)
-    run_without_errors(FORKING_PROGRAM.replace("OPEN", f"kvstore.connect({serve(node)!r})"))
+    run_without_errors(FORKING_PROGRAM.replace("FORK", fork).replace("OPEN", f"kvstore.connect({serve(node)!r})"))
 
 
-def test_forked_child_reopens_the_file_and_does_not_release_the_lock_of_its_parent(tmp_path: Path) -> None:
+@FORKS
+def test_forked_child_takes_its_own_locks_and_leaves_those_of_its_parent(tmp_path: Path, fork: str) -> None:
     locked = """
 lock = client.lock("l", ttl=60)
 lock.acquire()
 assert succeeds_in_child(lambda: client.put("k", "v", fence=lock) and not lock.release() and works(client) and closes())
+if (child := FORK()) == 0:
+    with client.lock("of the child"):
+        sys.exit(0)
+assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 assert [held.name for held in client.locks()] == ["l"]
 lock.release()
 """
-    run_without_errors(FORKING_PROGRAM.replace("OPEN", f"kvstore.open({str(tmp_path / 'app.db')!r})") + locked)
+    program = (FORKING_PROGRAM + locked).replace("FORK", fork)
+    run_without_errors(program.replace("OPEN", f"kvstore.open({str(tmp_path / 'app.db')!r})"))
 
 
 async def test_retries_stay_disabled_after_pickling(serve: Serve) -> None:
@@ -285,7 +294,7 @@ def test_clients_can_be_pickled(serve: Serve, tmp_path: Path) -> None:
 def test_greenlets_may_share_a_client_or_have_their_own(serve: Serve) -> None:
     """No other greenlet runs while the calls wait, and the program exits without closing its clients."""
     pytest.importorskip("gevent")
-    # A host name makes the client call the resolver, which runs in a thread.
+    # A host name makes the client call the resolver.
     urls = [url.replace("127.0.0.1", "localhost") for url in serve(ScriptedNode(VALUE))]
     run_without_errors(f"""
 from gevent import monkey

@@ -22,6 +22,8 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.sockets import KEEP_ALIVE, new_keepalive_socket
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
+pytestmark = pytest.mark.usefixtures("both_kinds_of_call")
+
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
 

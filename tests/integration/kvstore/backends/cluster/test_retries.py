@@ -32,6 +32,8 @@ from tests.support.scripted_node import (
     serve_nodes,
 )
 
+pytestmark = pytest.mark.usefixtures("both_kinds_of_call")
+
 SHORT_TIMEOUT_S = 0.6
 WRITES: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "put": lambda client: client.put("k", "v"),

@@ -5,15 +5,17 @@ import sqlite3
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 
 import pytest
 
 import kvstore
-from kvstore.storage.engine import CommitFailed, OutOfDiskSpace
+from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError
 from kvstore.storage.shared_file import group_commit
 from kvstore.storage.shared_file.errors import FileBusy
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.group_commit import WriteQueue
+from kvstore.storage.shared_file.group_commit import QueuedWrite, WriteQueue
+from tests.support.interruptions import at_each_point
 from tests.support.shared_files import putting, value_at
 
 
@@ -53,7 +55,7 @@ def test_threads_share_one_commit(path):
         store = db._async._store
         with store._file.guard:
             writes = [pool.submit(db.put, f"k{number}", "v") for number in range(16)]
-            while len(store._runner._worker.writes._waiting) < 15:  # the first has left the queue, or soon will
+            while len(store._runner._state.writes._waiting) < 15:  # the first has left the queue, or soon will
                 time.sleep(0.001)
         assert len({write.result().version for write in writes}) == db.count("k") == 16
         assert commit_count(path) <= before + 2
@@ -87,14 +89,20 @@ def file(path):
         yield shared
 
 
-def run_as_group(file, *writes, before_start=lambda futures: None):
-    scheduled = []
-    queue = WriteQueue(file, scheduled.append)
-    futures = [queue.submit(write) for write in writes]
-    before_start(futures)
-    for step in scheduled:
-        step()
-    return futures
+def run_as_group(file, *works, before_start=lambda queue, writes: None):
+    """Queue the writes, commit each as its own caller would, and return their results or errors."""
+    queue = WriteQueue(file, (ValueError,))
+    writes = [QueuedWrite(work) for work in works]
+    for write in writes:
+        queue.add(write)
+    before_start(queue, writes)
+    outcomes = []
+    for write in writes:
+        try:
+            outcomes.append(queue.commit(write, time.monotonic() + 60))
+        except (StorageError, ValueError) as error:
+            outcomes.append(error)
+    return outcomes
 
 
 @pytest.mark.parametrize("position", [0, 1, 2])
@@ -106,9 +114,9 @@ def test_write_that_raises_is_rolled_back_without_the_rest_of_its_group(file, pa
     writes = [putting(b"a", b"1"), putting(b"b", b"2")]
     before = commit_count(path)
     writes.insert(position, failing)
-    futures = run_as_group(file, *writes)
-    assert isinstance(futures.pop(position).exception(), ValueError)
-    assert futures[0].result() < futures[1].result() <= file.read(lambda reading: reading.last_version())
+    outcomes = run_as_group(file, *writes)
+    assert isinstance(outcomes.pop(position), ValueError)
+    assert outcomes[0] < outcomes[1] <= file.read(lambda reading: reading.last_version())
     assert [value_at(file, key) for key in (b"a", b"half", b"b")] == [b"1", None, b"2"]
     assert commit_count(path) == before + 1
 
@@ -116,44 +124,61 @@ def test_write_that_raises_is_rolled_back_without_the_rest_of_its_group(file, pa
 def test_write_that_fills_the_disk_does_not_fail_the_rest_of_its_group(file):
     pages = file._connection.execute("PRAGMA page_count").fetchone()[0]
     file._connection.execute(f"PRAGMA max_page_count = {pages + 2}")
-    futures = run_as_group(file, putting(b"a", b"1"), putting(b"large", b"." * 100_000), putting(b"b", b"2"))
-    assert [type(future.exception()) for future in futures] == [type(None), OutOfDiskSpace, type(None)]
+    outcomes = run_as_group(file, putting(b"a", b"1"), putting(b"large", b"." * 100_000), putting(b"b", b"2"))
+    assert list(map(type, outcomes)) == [int, OutOfDiskSpace, int]
     assert [value_at(file, key) for key in (b"a", b"large", b"b")] == [b"1", None, b"2"]
 
 
-def test_cancelled_write_is_left_out_of_its_group(file):
-    run_as_group(file, putting(b"a", b"1"), putting(b"b", b"2"), before_start=lambda futures: futures[1].cancel())
+def test_withdrawn_write_is_left_out_of_its_group(file):
+    works = putting(b"a", b"1"), putting(b"b", b"2")
+    run_as_group(file, *works, before_start=lambda queue, writes: queue.withdraw(writes[1]))
     assert [value_at(file, key) for key in (b"a", b"b")] == [b"1", None]
 
 
 def test_no_write_is_acknowledged_before_the_commit(file, path):
     seen = []
-    before = commit_count(path)
+    queued = []
+    works = putting(b"a", b"1"), putting(b"b", b"2"), lambda _: seen.extend(write.is_done for write in queued)
+    run_as_group(file, *works, before_start=lambda _, writes: queued.extend(writes))
+    assert seen == [False] * 3
 
-    def observe(futures):
-        for future in futures:
-            future.add_done_callback(lambda _: seen.append((file._connection.in_transaction, commit_count(path))))
 
-    run_as_group(file, putting(b"a", b"1"), lambda writing: None, putting(b"b", b"2"), before_start=observe)
-    assert seen == [(False, before + 1)] * 3
+def test_write_is_applied_once_wherever_its_leader_is_interrupted(file, path):
+    def add_one(writing):
+        number = int(writing.entry(b"old").value) + 1
+        putting(b"old", b"%d" % number)(writing)
+        return number
+
+    file._connection.execute("PRAGMA synchronous = OFF")  # The test makes hundreds of commits.
+    queue = WriteQueue(file, ())
+    with closing(sqlite3.connect(path, timeout=0, isolation_level=None)) as other, ThreadPoolExecutor(1) as thread:
+        for number, interrupted in enumerate(at_each_point(ArithmeticError), 1):
+            leader, follower = QueuedWrite(putting(b"a", b"1")), QueuedWrite(add_one)
+            queue.add(leader)
+            queue.add(follower)
+            interrupted(partial(queue.commit, leader, time.monotonic() + 60))
+            queue.withdraw(leader)
+            other.executescript("BEGIN EXCLUSIVE; ROLLBACK")
+            assert thread.submit(queue.commit, follower, time.monotonic() + 60).result() == number
+            assert value_at(file, b"old") == b"%d" % number
 
 
 def test_commit_blocked_by_a_reader_applies_none_of_the_writes(file, path):
     with closing(sqlite3.connect(path, isolation_level=None)) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT * FROM entries").fetchall()
-        futures = run_as_group(file, putting(b"a", b"1"), putting(b"b", b"2"))
-    assert [type(future.exception()) for future in futures] == [FileBusy, FileBusy]
+        outcomes = run_as_group(file, putting(b"a", b"1"), putting(b"b", b"2"))
+    assert list(map(type, outcomes)) == [FileBusy, FileBusy]
     assert value_at(file, b"a") is value_at(file, b"b") is None
 
 
 def test_after_a_failed_commit_only_the_writes_that_changed_something_are_unknown(file, monkeypatch):
-    def fail(connection):
+    def fail(connection, transaction):
         raise CommitFailed("the disk failed")
 
     monkeypatch.setattr(file, "_commit", fail)
     first, read_only, last = run_as_group(
         file, putting(b"a", b"1"), lambda writing: writing.entry(b"a"), putting(b"b", b"2")
     )
-    assert type(first.exception()) is type(last.exception()) is CommitFailed
-    assert read_only.result() is None  # it ran again, and did not keep the uncommitted value
+    assert type(first) is type(last) is CommitFailed
+    assert read_only is None  # it ran again, and did not keep the uncommitted value

@@ -11,7 +11,7 @@ from kvstore.errors import OutcomeUnknown
 
 
 def test_error_names_the_last_response_although_the_deadline_cut_off_a_later_attempt() -> None:
-    pool = SimpleNamespace(loop=SimpleNamespace(time=lambda: 0.0), random=Random(0), retry=True, was_reached=True)
+    pool = SimpleNamespace(now_s=lambda: 0.0, random=Random(0), retry=True, was_reached=True)
     policy = RetryPolicy(pool, Request("PUT", "/v1/kv/k", idempotency_key="key"), 30.0)
     policy.note_failure("n1", OutcomeUnknown("unknown", code="outcome-unknown", status=504), is_replay=False)
     policy.connection_errors["n2"] = cut_off = OutcomeUnknown("no response within 30 s")

@@ -34,6 +34,7 @@ class FakeCluster:
         self.overrides: dict[str, bytes] = {}
         """Responses that replace the correct overview, by node name."""
         self.router = Router([f"http://{name}" for name in names], self._fetch_overview, Random(1))
+        self.router.open(asyncio.get_running_loop())
 
     async def _fetch_overview(self, endpoint: str, timeout_s: float) -> bytes | None:
         name = endpoint.removeprefix("http://")

@@ -1,0 +1,103 @@
+"""Real threads that work inside any program: under gevent or eventlet, after any kind of fork, and with signals.
+
+`concurrent.futures` does not. Its threads become greenlets under monkey-patching, and it joins them at exit even in a
+forked child that lacks them. An exception from a signal handler can also leave the lock of one of its futures held.
+"""
+
+from __future__ import annotations
+
+import _queue
+import asyncio
+import math
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from typing import Any, TypeVar, cast
+
+from kvstore.backends.scheduling.blocking_call import WAIT_SLICE_S
+from kvstore.storage.unpatched import is_patched, is_patched_by_gevent, native_lock, unpatched
+
+T = TypeVar("T")
+
+POLL_S = 0.0005
+"""The first pause of a greenlet that polls an Event under eventlet. The pauses grow by a tenth of the time waited."""
+POLL_S_MAX = 0.02
+"""The longest such pause, which bounds the delay of a watch's event or a granted lock."""
+
+
+def start_thread(name: str, function: Callable[[], object]) -> None:
+    """Run a function on a new real thread, which does not keep the program from exiting."""
+    if is_patched():
+        unpatched("_thread", "start_new_thread")(function, ())
+    else:
+        threading.Thread(target=function, name=name, daemon=True).start()
+
+
+class Event:
+    """Like threading.Event, but a real thread can wake a greenlet with it, and an interrupted wait does no harm."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._wakers: list[Callable[[], object]] = []
+
+    def set(self) -> None:
+        """Wake all waiters. Call this only once."""
+        self.is_set = True
+        for wake in self._wakers.copy():
+            wake()
+
+    def wait(self, timeout_s: float = math.inf) -> None:
+        """Block this thread or greenlet until the event is set or the timeout has passed."""
+        began_s = time.monotonic()
+        block = self._blocking_function(began_s)
+        while not self.is_set and (left_s := began_s + timeout_s - time.monotonic()) > 0:
+            block(min(left_s, WAIT_SLICE_S))
+
+    def _blocking_function(self, began_s: float) -> Callable[[float], object]:
+        """Return a function that blocks for up to some seconds, and returns sooner once the event is set."""
+        if is_patched_by_gevent():
+            event = import_module("gevent.event").Event()
+            self._wakers.append(partial(import_module("gevent").get_hub().loop.run_callback_threadsafe, event.set))
+            return cast("Callable[[float], object]", event.wait)
+        if is_patched():  # eventlet has no way for another thread to wake a greenlet.
+            return lambda seconds: time.sleep(min(seconds, POLL_S + (time.monotonic() - began_s) / 10, POLL_S_MAX))
+        lock = native_lock()
+        lock.acquire()
+        self._wakers.append(lock.release)
+        return partial(lock.acquire, True)
+
+
+class WorkerThread:
+    """Runs blocking functions for an event loop, one at a time and in order. The thread ends with this object."""
+
+    def __init__(self, name: str) -> None:
+        self._jobs: _queue.SimpleQueue[Callable[[], None] | None] = _queue.SimpleQueue()
+        start_thread(name, partial(_run_jobs, self._jobs))
+        weakref.finalize(self, self._jobs.put, None).atexit = False
+
+    def submit(self, function: Callable[[], T]) -> asyncio.Future[T]:
+        """Queue a function, and return a future of the running event loop. Cancelling it may skip the function."""
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._jobs.put(partial(_run_job, function, future))
+        return future
+
+
+def _run_jobs(jobs: _queue.SimpleQueue[Callable[[], None] | None]) -> None:
+    while (job := jobs.get()) is not None:
+        job()
+        del job  # It may refer to the owner of the WorkerThread, which must be free to end.
+
+
+def _run_job(function: Callable[[], Any], future: asyncio.Future[Any]) -> None:
+    if future.cancelled():
+        return
+    try:
+        deliver = partial(future.set_result, function())
+    except BaseException as error:
+        deliver = partial(future.set_exception, error)
+    with suppress(RuntimeError):  # The event loop has been closed.
+        future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or deliver())

@@ -1,0 +1,104 @@
+"""Sleeps, starts concurrent tasks and waits for them, on an event loop or in a blocking call, whichever is running."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Collection, Coroutine, Iterable
+from typing import Any, Protocol, TypeVar, cast
+
+from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Task(Protocol[T_co]):
+    """The methods that an asyncio task and a task of a blocking call have in common."""
+
+    def done(self) -> bool: ...
+    def cancel(self) -> object: ...
+    def cancelled(self) -> bool: ...
+    def result(self) -> T_co: ...
+
+
+class Signal(Task[None], Protocol):
+    """A task without a coroutine, which is done once set_result() has been called."""
+
+    def set_result(self, result: None, /) -> None: ...
+
+
+def is_blocking() -> bool:
+    """Return True if the running coroutine belongs to a blocking call, and False if it runs on an event loop."""
+    return CURRENT_CALL.get() is not None
+
+
+def caller() -> object:
+    """Return the thread that makes the current blocking call, or else the current asyncio task."""
+    return threading.current_thread() if is_blocking() else asyncio.current_task()
+
+
+def now_s() -> float:
+    """Return the monotonic time by which sleep() and wait() measure their seconds."""
+    return time.monotonic() if is_blocking() else asyncio.get_running_loop().time()
+
+
+def start(work: Coroutine[Any, Any, T], *, outlives_call: bool = False) -> Task[T]:
+    """Run a coroutine concurrently. The caller must keep the task until it is done.
+
+    A blocking call cancels its unfinished tasks when it ends. With `outlives_call`, the task pauses instead, and
+    continues during the client's next call.
+    """
+    if (call := CURRENT_CALL.get()) is not None:
+        return call.start(work, outlives_call)
+    task = asyncio.get_running_loop().create_task(work)
+    task.add_done_callback(_ignore_error)
+    return task
+
+
+def new_signal() -> Signal:
+    """Return an object with which one task can wake another that has passed it to wait()."""
+    return BlockingTask(None) if is_blocking() else asyncio.get_running_loop().create_future()
+
+
+async def sleep(seconds: float) -> None:
+    """Pause the running task. With 0 seconds, only let other tasks or greenlets run."""
+    await (suspend(time.monotonic() + seconds) if is_blocking() else asyncio.sleep(seconds))
+
+
+async def wait(tasks: Collection[Task[Any]], timeout_s: float | None = None) -> None:
+    """Wait until one of the tasks is done or the timeout has passed. The wait never cancels a task."""
+    if is_blocking():
+        deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        await suspend(deadline_s, awaited=cast("Collection[BlockingTask]", tasks))
+    else:
+        futures = cast("Collection[asyncio.Future[Any]]", tasks)
+        await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def stop(tasks: Collection[Task[Any]]) -> None:
+    """Cancel the tasks, and wait until they have cleaned up."""
+    for task in tasks:
+        task.cancel()
+    while unfinished := [task for task in tasks if not task.done()]:
+        await wait(unfinished)
+
+
+async def gather(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run coroutines concurrently, and return their results in order."""
+    tasks = [start(work) for work in works]
+    try:
+        while unfinished := [task for task in tasks if not task.done()]:
+            await wait(unfinished)
+        return [task.result() for task in tasks]
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+def _ignore_error(task: asyncio.Task[Any]) -> None:
+    """Keep asyncio from logging the error of a task whose result is no longer needed."""
+    if not task.cancelled():
+        task.exception()
