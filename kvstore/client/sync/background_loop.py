@@ -98,6 +98,9 @@ class _Call(Generic[Result]):
         self._work = work
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[Result] | None = None
+        """The running task. It is freed on the loop, because its finalizer would swallow a signal's exception."""
+        self._result: Result
+        self._error: BaseException | None = None
         self.ended = Event()
 
     def submit(self, loop: asyncio.AbstractEventLoop, tasks: set[asyncio.Task[Any]]) -> None:
@@ -114,13 +117,12 @@ class _Call(Generic[Result]):
 
     def result(self) -> Result:
         """Return the result of the coroutine, or raise its error, after `ended` is set."""
-        assert self._task is not None
-        if self._task.cancelled():
-            raise closed_during_call()
-        return self._task.result()
+        if self._error is not None:
+            raise self._error
+        return self._result
 
     def _start(self, tasks: set[asyncio.Task[Any]]) -> None:
-        if self._task is None:
+        if self._task is None and not self.ended.is_set:
             self._task = asyncio.get_running_loop().create_task(self._run())
             tasks.add(self._task)
             self._task.add_done_callback(partial(self._end, tasks))
@@ -131,8 +133,10 @@ class _Call(Generic[Result]):
 
     def _end(self, tasks: set[asyncio.Task[Any]], task: asyncio.Task[Result]) -> None:
         tasks.discard(task)
-        if not task.cancelled():
-            task.exception()  # Otherwise asyncio logs the error if the caller was interrupted.
+        self._task = None
+        self._error = closed_during_call() if task.cancelled() else task.exception()
+        if self._error is None:
+            self._result = task.result()
         self.ended.set()
 
 
