@@ -197,6 +197,8 @@ class Etcd:
             response = await self._call("kv/txn", {"compare": compare, "success": [*map(encode_write, writes)]})
         except LeaseEnded:
             return None
+        except errors.Unsupported as not_found:  # ready() has reached etcd here, so a proxy has sent the 404.
+            raise errors.OutcomeUnknown("a proxy responded with 404") from not_found
         except errors.DiskFull as full:  # etcd also returns this error for an applied write that exceeded the quota.
             if await self._is_unchanged(writes[-1].key, before):
                 raise

@@ -35,8 +35,12 @@ class MessageTooLarge(errors.TooLarge):
 _LOGIN_ADVICE = "Use the address etcd://USER:PASSWORD@HOST, or set ETCDCTL_USER to USER:PASSWORD."
 _REQUEST_TOO_LARGE = errors.TooLarge, "Send a smaller request, or raise etcd's --max-request-bytes."
 _NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
-    "no leader": (errors.QuorumUnavailable, "Check that a majority of the etcd members are up and connected."),
-    "too many requests": (errors.Overloaded, "Try again later."),
+    # A proxy may use the next two phrases after it has forwarded a request, so they need etcd's prefix.
+    "etcdserver: no leader": (
+        errors.QuorumUnavailable,
+        "Check that a majority of the etcd members are up and connected.",
+    ),
+    "etcdserver: too many requests": (errors.Overloaded, "Try again later."),
     "future revision": (errors.Unavailable, "Try again."),
     "not supported for learner": (errors.Unavailable, "List only voting members in the address."),
     "has been compacted": (Compacted, "Try again."),

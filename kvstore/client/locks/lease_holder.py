@@ -324,6 +324,8 @@ class AsyncLeaseHolder:
         if renewer.is_inherited:
             return
         if not renewer.is_held:
+            if not renewer.is_refused:  # After an outage, the store would count the lease from its beginning again.
+                await self._discard(await self._open_store(), renewer.lease)
             raise renewer.lost_error()
         store = await self._open_store()
         await store.release(self.name, renewer.lease.token, timeout_s=min(renewer.left_s, store.timeout_s))

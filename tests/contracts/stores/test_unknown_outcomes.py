@@ -92,6 +92,16 @@ def test_generated_key_can_be_repeated_at_a_weaker_level(db, relay, key):
     assert db.put(key, "v", consistency="weak", idempotency_key=caught.value.idempotency_key).version == version
 
 
+@pytest.mark.parametrize(("status", "body"), [(429, "too many requests"), (503, "no leader"), (404, "404 Not Found")])
+def test_error_of_a_proxy_is_not_mistaken_for_a_rejection_by_the_store(db, relay, key, status, body):
+    with kvstore.connect(relay.address, timeout=30, idempotent=False) as client:
+        client.put(key, "0")
+        relay.fail_after_write(http_error(status, body))
+        with pytest.raises(kvstore.OutcomeUnknown):
+            client.incr(key)
+    assert db.get(key).text == "1"
+
+
 def test_vote_with_an_unknown_outcome_can_be_repeated(relay, key):
     with kvstore.connect(relay.address, timeout=30) as client:
         relay.fail_after_write(CUT, then=DENIED)

@@ -23,6 +23,8 @@ class Relay:
         self._host, _, self._port = address.rpartition(":")
         self.sent = b""
         self.loses_shared_response = False
+        self.error_instead = b""
+        """What the client gets in place of a lost response, as from a proxy."""
         self.delay_s = 0.0
         self.url = ""
 
@@ -45,6 +47,7 @@ class Relay:
             while (data := await node_reader.read(1 << 16)) and not drops_response:
                 await asyncio.sleep(self.delay_s)
                 writer.write(data)
+            writer.write(self.error_instead if drops_response else b"")
         finally:
             forwarding.cancel()
             writer.close()
@@ -79,6 +82,19 @@ async def test_concurrent_calls_share_requests_and_keep_their_results(relay: Rel
     assert [(value.text, value.receipt.level) for value in found] == [(str(number), "strong") for number in range(60)]
     assert (absent, big.value, type(rejected)) == (None, large, kvstore.Exists)
     assert relay.requests < 20
+
+
+@pytest.mark.parametrize("status", [404, 408, 429])
+async def test_writes_are_not_sent_again_after_a_proxy_fails_their_shared_request(relay: Relay, status: int) -> None:
+    key = f"proxy/{status}"
+    async with kvstore.connect(relay.url, timeout=30, idempotent=False) as client:
+        for _ in range(3):
+            await asyncio.gather(*(client.get(key) for _ in range(10)))
+        relay.loses_shared_response = True
+        relay.error_instead = b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % status
+        results = await asyncio.gather(*(client.incr(key) for _ in range(10)), return_exceptions=True)
+        assert {type(result) for result in results} - {int} == {kvstore.OutcomeUnknown}
+        assert int((await client.get(key)).text) <= 10
 
 
 async def test_writes_whose_shared_response_is_lost_are_applied_once(relay: Relay) -> None:

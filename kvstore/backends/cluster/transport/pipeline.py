@@ -60,6 +60,8 @@ class Pipeline(SmallClient[PipelineConnection]):
         self._idle: defaultdict[str, list[PipelineConnection]] = defaultdict(list)
         self._busy: set[PipelineConnection] = set()
         self._connecting: dict[asyncio.Task[None], list[PipelineExchange]] = {}
+        self.sharing_endpoints: set[str] = set()
+        """The endpoints that have served a shared request."""
         self._unshared_until_s: dict[str, float] = {}
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._is_sweep_soon = False

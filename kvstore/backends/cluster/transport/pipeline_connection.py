@@ -9,16 +9,24 @@ import asyncio
 import socket
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Protocol, cast
 from urllib.parse import urlsplit
 
 import msgspec
 
 from kvstore.api import shared_calls
+from kvstore.api.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
 from kvstore.api.paths import CALLS
 from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, NOT_HTTP, lost_response_error
-from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending, encode_request
+from kvstore.backends.cluster.transport.messages import (
+    READ_METHODS,
+    ExchangeResult,
+    NodeResponse,
+    Pending,
+    encode_request,
+)
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers
 from kvstore.backends.cluster.transport.small_client import OnResponse
@@ -38,6 +46,7 @@ class ConnectionOwner(Protocol):
     read_buffer: memoryview
     on_response: OnResponse
     open_ports: OpenPorts
+    sharing_endpoints: set[str]
     is_closed: bool
 
     def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
@@ -237,6 +246,17 @@ class PipelineConnection(asyncio.BufferedProtocol):
                 headers = parse_headers(response.headers)
                 exchange.resolve(NodeResponse(response.status, headers, response.body, self.endpoint))
 
+    def _rejects_shared_request(self, response: NodeResponse) -> bool:
+        """Return True if an error response shows that no call of the shared request has run.
+
+        A proxy's 404 means that it does not allow the path, unless it has allowed the path before.
+        """
+        with suppress(ValueError):
+            if is_node_error(response.json()):
+                return True
+        is_unknown_path = response.status == 404 and self.endpoint not in self._pipeline.sharing_endpoints
+        return is_unknown_path or response.status in REJECTED_BEFORE_FORWARDING
+
     def _complete(self) -> None:
         pipeline = self._pipeline
         parser = self._parser
@@ -244,6 +264,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         now_s = pipeline.loop.time()
         is_shared = len(exchanges) > 1
         if is_shared and parser.status == 200:
+            pipeline.sharing_endpoints.add(self.endpoint)
             for exchange in exchanges:
                 if not exchange.result.done():
                     exchange.resolve(
@@ -251,11 +272,14 @@ class PipelineConnection(asyncio.BufferedProtocol):
                             exchange.call.method, "the response to the combined request has no result for this call"
                         )
                     )
-        elif is_shared and parser.status < 500:  # The shared request was rejected, so no call has run.
-            pipeline.stop_sharing(self.endpoint)
-            resolve_all(exchanges, Pending.NOT_SENT)
         else:
-            resolve_all(exchanges, NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
+            response = NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
+            if is_shared and parser.status < 500:
+                pipeline.stop_sharing(self.endpoint)
+                has_not_run = self._rejects_shared_request(response)
+                unsent = [each for each in exchanges if has_not_run or each.call.method in READ_METHODS]
+                resolve_all(unsent, Pending.NOT_SENT)
+            resolve_all(exchanges, response)
         if not (is_shared and "Transfer-Encoding" in parser.headers):  # A streamed response lacks the usual headers.
             pipeline.open_ports.note_response(self.endpoint, parser.headers, self._sent_s)
             if self._is_reported:

@@ -192,7 +192,8 @@ async def test_failed_renewal_is_retried_until_the_lease_expires(store: FakeLock
     await asyncio.sleep(2 * TTL_S)
     assert not lock.is_held
     with pytest.raises(LockLost, match="expired before it could be renewed"):
-        lock.check()
+        await lock.release()
+    assert len(store.times("release")) == 1, "the store may still count the lease as running"
 
 
 async def test_lock_is_lost_at_the_end_of_the_lease_if_a_renewal_hangs(
