@@ -45,7 +45,8 @@ def unpatched(module: str, name: str) -> Any:
 
 def is_patched() -> bool:
     """Return True if gevent or eventlet has monkey-patched the standard library. Importing them alone does not."""
-    return is_patched_by_gevent() or _is_patched_by_eventlet()
+    is_imported = "gevent.monkey" in sys.modules or "eventlet.patcher" in sys.modules  # Every call checks this.
+    return is_imported and (is_patched_by_gevent() or _is_patched_by_eventlet())
 
 
 def native_lock() -> _thread.LockType:

@@ -88,7 +88,7 @@ class Nodes(NodePool):
         """
         if waits.is_blocking():
             self.reset_if_forked()
-            attempts = RequestAttempts(self, request, timeout_s, is_blocking=True)
+            attempts = RequestAttempts(self, request, timeout_s, True)
             requests = self._blocking_requests
             try:
                 requests[attempts] = None
@@ -97,7 +97,7 @@ class Nodes(NodePool):
                 return await attempts.run()
             finally:
                 requests.pop(attempts, None)
-        attempts = RequestAttempts(self, request, timeout_s, is_blocking=False)
+        attempts = RequestAttempts(self, request, timeout_s, False)
         if request.wait_s > 0:  # A wait for a lock may last minutes, and must not block other requests.
             return await attempts.run()
         try:

@@ -5,8 +5,7 @@ second attempt while the first is still open. The thread then blocks in one poll
 eventlet, that poll() lets other greenlets run.
 
 Calls share no locks and no tasks, so a signal handler may raise an exception at any point. The exception closes the
-call's coroutines, and with them every socket whose exchange is unfinished. It nearly always arrives during poll(),
-where no `except` clause of a backend can mistake it for a failed request.
+call's coroutines, and with them every socket whose exchange is unfinished.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import os
 import select
 import time
 import types
-from collections.abc import Collection, Container, Coroutine, Generator, Mapping
+from collections.abc import Collection, Coroutine, Generator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
@@ -47,11 +46,13 @@ def suspend(
     return (yield deadline_s, fd, events, awaited)
 
 
-def _wait_for_sockets(events_by_fd: Mapping[int, int], timeout_s: float) -> Container[int]:
-    """Block until a socket is ready or has failed, or until the timeout, and return the descriptors that are ready.
+def _wait_for_sockets(events_by_fd: Mapping[int, int], deadline_s: float) -> Collection[int]:
+    """Block until a socket is ready or has failed, but at most for one slice, and return the ready descriptors.
 
     The functions of `select` and `time` are looked up each time, because a server may monkey-patch them late.
     """
+    left_s = deadline_s - time.monotonic()
+    timeout_s = WAIT_SLICE_S if left_s > WAIT_SLICE_S else left_s if left_s > 0 else 0.0
     if not events_by_fd:
         if timeout_s > 0 or is_patched():
             time.sleep(timeout_s)
@@ -125,16 +126,23 @@ class BlockingCall:
         self._tasks.append(task)
         return task
 
+    def may_block(self) -> bool:
+        """Return True if no other task or greenlet needs the thread, so that the running task may wait by itself.
+
+        That saves suspending and resuming each of its coroutines, which is a tenth of the cost of a get.
+        """
+        return len(self._tasks) == 1 and not is_patched()
+
     def run(self) -> Any:
         """Run all tasks until the first one has ended, and return its result."""
         CURRENT_CALL.set(self)
         main = self._running
         paused = self._runner.paused_tasks
         try:
-            self._step(main, False)
             if paused:
                 with suppress(IndexError):  # Another thread has just taken them.
                     self._tasks += paused.pop()
+            self._step(main, False)
             while not main.is_done:
                 self._wait_and_step()
         except BaseException:
@@ -161,11 +169,9 @@ class BlockingCall:
                 if awaited and any(map(BlockingTask.done, awaited)):
                     task.condition = _AT_ONCE
                     deadline_s = 0.0
-                if deadline_s < first_deadline_s:  # noqa: PLR1730 - this is faster than min()
-                    first_deadline_s = deadline_s
+                first_deadline_s = min(first_deadline_s, deadline_s)
         self._tasks = waiting
-        left_s = first_deadline_s - time.monotonic()
-        ready = _wait_for_sockets(events_by_fd, WAIT_SLICE_S if left_s > WAIT_SLICE_S else max(left_s, 0.0))
+        ready = _wait_for_sockets(events_by_fd, first_deadline_s)
         for task in waiting:
             deadline_s, fd, _, _ = task.condition
             if not task.is_done and (fd in ready or deadline_s <= time.monotonic()):

@@ -88,9 +88,9 @@ class AsyncKeys(AsyncAtomicOperations):
         """
         operation = Get(to_text("a key", key), to_fence(fence))
         options = self._call_options(consistency, timeout, r=r)
-        min_version = optional(to_version, "at_least", at_least)
-        known_version = optional(to_version, "newer_than", newer_than)
-        if min_version is not None or known_version is not None:
+        if at_least is not None or newer_than is not None:
+            min_version = optional(to_version, "at_least", at_least)
+            known_version = optional(to_version, "newer_than", newer_than)
             options = replace(options, at_least=min_version, newer_than=known_version)
         return await (await self._open_store()).read(operation, options)
 

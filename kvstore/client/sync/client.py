@@ -75,7 +75,7 @@ def _blocking(
 
     @wraps(method)
     def call(client: SyncKeys, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
-        return client._run(lambda: method(client._async, *args, **kwargs))
+        return client._run(partial(method, client._async, *args, **kwargs))
 
     return call
 

@@ -207,7 +207,8 @@ class NodePool:
             self._router.note_response(response.endpoint, response.headers)
         if response.status in _PREFER_ANOTHER_NODE:
             self.deprioritize(response.endpoint)
-        self._note_stopping(response)
+        if self.stopping or "KV-Stopping" in response.headers:
+            self._note_stopping(response)
 
     def deprioritize(self, endpoint: str) -> None:
         """If new requests currently try this endpoint first, make them try the next endpoint first instead."""

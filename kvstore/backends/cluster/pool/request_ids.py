@@ -27,6 +27,8 @@ STEP_MS_MAX = 1_000
 class _ClockSample(Struct, frozen=True, gc=False):
     """A reading of a node's clock, with this machine's wall clock and monotonic clock at the same moment."""
 
+    second: str
+    """The digits of `node_ms` without its milliseconds."""
     node_ms: int
     wall_ms: int
     monotonic_s: float
@@ -73,12 +75,16 @@ class RequestIds:
         wrong.
         """
         text = headers.get(request_ids.CLUSTER_TIME, "")
+        if (sample := self._samples.get(endpoint)) is not None and text.startswith(sample.second):
+            return  # Reading both local clocks for every response would cost more than it gains.
         if not (len(text) == 13 and text.isascii() and text.isdigit()):
             self._samples.pop(endpoint, None)
             self._without_ids.add(endpoint)
         elif took_s <= SAMPLE_S_MAX:
             self._without_ids.discard(endpoint)
-            self._samples[endpoint] = _ClockSample(int(text), self._clock.wall_ms(), self._clock.monotonic_s())
+            self._samples[endpoint] = _ClockSample(
+                text[:-3], int(text), self._clock.wall_ms(), self._clock.monotonic_s()
+            )
 
     def supports_request_ids(self, endpoint: str) -> bool:
         """Return True if this endpoint's last response came from a node whose cluster supports request ids."""

@@ -69,7 +69,7 @@ log = logging.getLogger("kvstore.client")
 class RequestAttempts:
     """Sends one request to one node after another, as its retry policy allows."""
 
-    def __init__(self, pool: NodePool, request: Request, timeout_s: float, *, is_blocking: bool) -> None:
+    def __init__(self, pool: NodePool, request: Request, timeout_s: float, is_blocking: bool) -> None:
         self._pool = pool
         self._request = request
         self._timeout_s = timeout_s
@@ -393,8 +393,7 @@ class RequestAttempts:
         is_known = self._pool.ids.supports_request_ids(endpoint) and endpoint in connections.addresses
         if not (is_known and request.path.startswith(_SHORT_REQUESTS) and connections.uses_token(endpoint)):
             return False
-        values = "".join(request.headers.values())  # The pipeline does not escape header values.
-        return values.isascii() and values.isprintable()
+        return not request.headers or "".join(request.headers.values()).isprintable()  # send() does not check them.
 
     async def _result_of(self, exchange: Exchange, deadline_s: float) -> NodeResponse | None:
         """Wait for the response to a pipelined request, or return None if the request was not sent.

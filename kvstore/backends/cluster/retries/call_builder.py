@@ -34,7 +34,7 @@ def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: f
     """Return the HTTP request for an attempt that ends at `deadline_s`. `timeout_s` is the timeout of the whole
     request.
     """
-    query = dict(request.query)
+    query = {**request.query}
     headers = {**request.headers, **trace_headers()}
     remaining_s = deadline_s - now_s
     if key := policy.key:

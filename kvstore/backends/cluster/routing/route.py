@@ -17,8 +17,9 @@ body, so the caller supplies one of them (Request.routing_key), and the request 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
 from urllib.parse import unquote, unquote_to_bytes
+
+from msgspec import Struct
 
 from kvstore.api.paths import APPEND, ELECTIONS, GETSET, INCR, KEYS, LOCKS, TOUCH, VOTES
 from kvstore.cluster.model.consistency import Level
@@ -30,7 +31,7 @@ _INTERNAL_KEY_ROUTES = ((LOCKS, lock_key), (VOTES, vote_key), (ELECTIONS, lock_k
 _ATOMIC_OPERATIONS = (INCR, APPEND, TOUCH, GETSET)
 
 
-class Destination(NamedTuple):
+class Destination(Struct, frozen=True, gc=False):
     """The key that a request concerns, and the kind of node that should receive the request."""
 
     key: bytes

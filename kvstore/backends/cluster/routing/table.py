@@ -86,6 +86,8 @@ class RoutingTable:
         self._replica_offset = replica_offset
         self._zones = {member.name: member.zone for member in overview.members}
         self._names = {member.node_id: member.name for member in overview.members}
+        self.all_are_replicas = overview.n >= len(self._zones)
+        """Whether every node stores every key."""
         self._chosen: dict[tuple[int, bool], str | None] = {}
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
@@ -123,11 +125,6 @@ class RoutingTable:
         )
         healthy = {name for name, count in healthy_votes.items() if 2 * count > len(current)}
         return RoutingTable(next(iter(current.values())), endpoints, healthy, replica_offset)
-
-    @property
-    def all_are_replicas(self) -> bool:
-        """Return True if every node stores every key."""
-        return self._overview.n >= len(self._zones)
 
     def endpoint_for(self, route: Destination) -> str | None:
         """Return the endpoint to try first, or None if the choice makes no difference or no suitable node is known."""

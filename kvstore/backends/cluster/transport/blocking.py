@@ -22,7 +22,7 @@ from kvstore.backends.cluster.transport.response_parser import ResponseParser
 from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE, suspend
+from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, READABLE, WRITABLE, suspend
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.storage.interruptions import raise_if_interruption
 
@@ -49,10 +49,11 @@ class BlockingTransport(SmallClient[BlockingConnection]):
         idle.append(connection)
         if self.is_closed:
             self.close_idle_connections()
-        elif len(idle) > 1:
-            with suppress(IndexError):  # Other threads have taken the connections.
-                if connection.last_used_s - idle[0].last_used_s > IDLE_TIMEOUT_S:
-                    idle.popleft().close()
+        try:
+            if connection.last_used_s - idle[0].last_used_s > IDLE_TIMEOUT_S:
+                idle.popleft().close()
+        except IndexError:  # Other threads have taken the connections.
+            pass
 
     def close(self) -> None:
         """Close the idle connections, and each busy one when its request ends."""
@@ -118,20 +119,21 @@ class BlockingExchange:
 
     @property
     def result(self) -> Awaitable[ExchangeResult]:
-        return self.wait(time.monotonic() + SLOW_S)
+        """The caller may catch only KvstoreError around this wait, as a signal handler's exception passes through."""
+        call = CURRENT_CALL.get()
+        return self.wait(time.monotonic() + SLOW_S, call is not None and call.may_block())
 
-    async def wait(self, deadline_s: float) -> ExchangeResult:
+    async def wait(self, deadline_s: float, may_block: bool = False) -> ExchangeResult:
         """Send the request and read the response. Return Pending.SLOW at the deadline."""
+        if (connection := self._connection) is not None and connection.unsent:
+            self._transfer(connection, False)
         while (connection := self._connection) is not None:
-            try:
-                if connection.unsent:
-                    self._write(connection)
-                events = READABLE | WRITABLE if connection.unsent else READABLE
-                if self._connection is not None and await suspend(deadline_s, connection.fd, events):
-                    self._read(connection)
-            except OSError as error:
-                raise_if_interruption(error)
-                self._fail(connection, str(error), error)
+            if may_block and not connection.unsent:
+                is_ready = connection.wait_for_input(SLOW_S * 1000)
+            else:
+                is_ready = await suspend(deadline_s, connection.fd, READABLE | (WRITABLE if connection.unsent else 0))
+            if is_ready:
+                self._transfer(connection, True)
             if self._connection is not None and time.monotonic() >= deadline_s:
                 break
         return self._outcome
@@ -142,13 +144,19 @@ class BlockingExchange:
             self._connection = None
             connection.close()
 
-    def _write(self, connection: BlockingConnection) -> None:
+    def _transfer(self, connection: BlockingConnection, may_read: bool) -> None:
+        """Read and write as much as is possible without waiting."""
         try:
-            connection.flush()
-        except ConnectionError:  # The server may have sent an error or a TLS alert before it closed the connection.
-            self._read(connection)
-            if self._connection is not None:
-                raise
+            if may_read:
+                self._read(connection)
+            if connection.unsent and self._connection is not None:
+                connection.flush()
+        except OSError as error:
+            raise_if_interruption(error)
+            if not may_read and isinstance(error, ConnectionError):  # An error or a TLS alert may have come first.
+                self._transfer(connection, True)
+            else:
+                self._fail(connection, str(error), error)
 
     def _read(self, connection: BlockingConnection) -> None:
         if (data := connection.receive()) is None:

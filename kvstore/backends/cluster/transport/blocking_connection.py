@@ -20,6 +20,7 @@ from kvstore.backends.cluster.transport.sockets import (
     IDLE_TIMEOUT_S,
     LOOKUP_FLAGS,
     NEXT_ADDRESS_S,
+    input_waiter,
     is_unusable,
     literal_address,
     port_of,
@@ -80,6 +81,7 @@ class BlockingConnection:
         self.unsent: bytes | memoryview = b""
         """The bytes that the socket has not accepted yet."""
         self._socket = sock
+        self.wait_for_input = input_waiter(self.fd)
 
     @staticmethod
     async def open(
@@ -105,13 +107,7 @@ class BlockingConnection:
 
     def is_usable(self) -> bool:
         """Return False if this idle connection is too old, or if the other end has closed it or sent something."""
-        try:
-            self._socket.recv(1)
-        except BlockingIOError:
-            return time.monotonic() - self.last_used_s < IDLE_TIMEOUT_S
-        except OSError as error:
-            raise_if_interruption(error)
-        return False
+        return time.monotonic() - self.last_used_s < IDLE_TIMEOUT_S and not self.wait_for_input(0)
 
     def queue(self, data: bytes) -> None:
         """Make flush() send these bytes. All earlier bytes must have been sent."""

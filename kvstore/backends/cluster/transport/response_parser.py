@@ -62,12 +62,12 @@ class ResponseParser:
         self.is_complete = self.is_complete or self._remaining_bytes > _UNTIL_CLOSED // 2
 
     def _parse_header_section(self, section: str) -> None:
-        first, _, lines = section.partition("\r\n")
+        first, *lines = section.split("\r\n")
         if not first.startswith("HTTP/1."):
             raise ValueError("the response is not HTTP/1")
         if (status := int(first[9:12])) < 200:
             return
-        headers = parse_headers(f"{lines}\r\n") if lines else self.headers
+        headers = CIMultiDict(list(map(_parse_line, lines)))
         self.status = status
         self.headers = headers
         self.is_reusable = first[7] == "1" and "close" not in headers.get("Connection", "").lower()

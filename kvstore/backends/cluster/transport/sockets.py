@@ -7,8 +7,9 @@ import select
 import socket
 import sys
 import weakref
+from collections.abc import Callable
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit
 
 from kvstore.storage.unpatched import unpatched
@@ -80,12 +81,25 @@ def port_of(endpoint: str) -> int:
 
 def is_unusable(fd: int, is_new: bool) -> bool:
     """Return True if the other end has closed this socket, or has sent data on a connection that was idle."""
-    if not hasattr(select, "POLLIN"):
-        # Windows has only select(), which cannot tell a closed connection from a greeting on a new one.
-        return not is_new and bool(unpatched("select", "select")([fd], [], [], 0)[0])
+    if not is_new:
+        return bool(input_waiter(fd)(0))
+    if not hasattr(select, "POLLIN"):  # Windows's select() cannot tell a closed connection from a greeting.
+        return False
     poll = unpatched("select", "poll")()
-    poll.register(fd, _HUNG_UP if is_new else _HUNG_UP | select.POLLIN)
+    poll.register(fd, _HUNG_UP)
     return bool(poll.poll(0))
+
+
+def input_waiter(fd: int) -> Callable[[float], object]:
+    """Return a function that blocks the whole thread for some milliseconds, until the socket has data or is closed.
+
+    Its result is true in those cases.
+    """
+    if not hasattr(select, "POLLIN"):
+        return lambda timeout_ms: unpatched("select", "select")([fd], [], [], timeout_ms / 1000)[0]
+    poll = unpatched("select", "poll")()
+    poll.register(fd, select.POLLIN)
+    return cast("Callable[[float], object]", poll.poll)
 
 
 def _close_inherited_sockets() -> None:
