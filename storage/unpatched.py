@@ -6,6 +6,7 @@ import _socket
 import _thread
 import importlib
 import sys
+from collections.abc import Callable
 from typing import Any
 
 
@@ -32,6 +33,14 @@ class NativeRLock:
 
     def __exit__(self, *_: object) -> None:
         self.release()
+
+    def call(self, function: Callable[[], None], may_wait: bool) -> None:
+        """Call a function with the lock held. Without `may_wait`, skip the call if another thread holds the lock."""
+        if self.acquire(may_wait):
+            try:
+                function()
+            finally:
+                self.release()
 
 
 def unpatched(module: str, name: str) -> Any:

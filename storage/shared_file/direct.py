@@ -118,11 +118,10 @@ class DirectReader:
             except RuntimeError:  # it was not acquired
                 pass
 
-    def close(self) -> None:
-        """Close the connections. Later reads are declined."""
-        with self.guard:
-            self._is_closed = True
-            self._disconnect()
+    def close(self, may_wait: bool) -> None:
+        """Close the connections, as SharedFile.close() describes. Later reads are declined."""
+        self._is_closed = True
+        self.guard.call(self._disconnect, may_wait)
 
     def forget_connection(self) -> None:
         """Abandon the connections that a forked child inherited from its parent, without closing them."""
@@ -152,15 +151,17 @@ class DirectReader:
         if self._is_closed or stamp[:2] != identity:
             self._disconnect()
             raise DirectReadDeclined
-        if self._locked is None:
-            self._locked = self._connect("mode=ro")  # read-only, so that it never has to roll a hot journal back
+        if (locked := self._locked) is None:  # A signal handler that closes the file resets the attribute.
+            locked = self._locked = self._connect(
+                "mode=ro"
+            )  # read-only, so that it never has to roll a hot journal back
             self._has_reliable_ctime = has_reliable_ctime(self._path)
         self._unchanged_reads = self._unchanged_reads + 1 if stamp == self._last_stamp else 0
         self._last_stamp = stamp
         clock_offset_ns = self._clock_offset_if_snapshot_is_due(stamp)
-        rows = self._locked.execute(schema.SELECT_ENTRY, (key,)).fetchall()
+        rows = locked.execute(schema.SELECT_ENTRY, (key,)).fetchall()
         # If another program has switched the file to a write-ahead log, commits no longer change the file itself.
-        if clock_offset_ns is not None and self._locked.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
+        if clock_offset_ns is not None and locked.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
             self._snapshot = _UnlockedSnapshot(
                 self._connect("mode=ro&immutable=1"), stamp, clock_offset_ns - CLOCK_TOLERANCE_NS
             )

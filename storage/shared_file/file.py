@@ -101,13 +101,15 @@ class SharedFile:
         transaction.commit_state = CommitState.COMMITTED
         return result
 
-    def close(self) -> None:
-        """Wait for the current transaction, then close the file permanently. Safe to call twice."""
+    def close(self, *, may_wait: bool = True) -> None:
+        """Wait for the current transaction, then close the file permanently. Safe to call twice.
+
+        Without `may_wait`, a connection that another thread is using stays open until the next close().
+        """
         self._reset_after_fork()
-        self._direct.close()  # Outside the guard, to avoid a deadlock: a fork takes both guards in either order.
-        with self.guard:
-            self._is_closed = True
-            self._disconnect()
+        self._is_closed = True
+        self._direct.close(may_wait)  # Outside the guard, to avoid a deadlock: a fork takes both guards in any order.
+        self.guard.call(self._disconnect, may_wait)
 
     def forget_connection(self) -> None:
         """Abandon the connection that a forked child inherited from its parent, without closing it."""

@@ -64,12 +64,16 @@ class TransactionRunner:
         return await self._run_with_retries(partial(self._write_once, work), timeout_s)
 
     async def close(self) -> None:
-        """Close the file after the transactions that are running or queued have finished."""
+        """Close the file after the worker's transactions have finished.
+
+        This does not wait for blocking calls, because a signal handler that closes the client may have interrupted one.
+        """
         state = self._current_state()
+        close = partial(self._file.close, may_wait=False)
         if state.worker is None:
-            self._file.close()
+            close()
         else:
-            closing = state.worker.submit(self._file.close)
+            closing = state.worker.submit(close)
             state.worker = None
             await asyncio.shield(closing)
 

@@ -220,8 +220,10 @@ class BlockingRunner:
                 self.pid = pid
             # The call gets a context of its own, so that no exception can leave CURRENT_CALL set.
             result: T = copy_context().run(BlockingCall(self, BlockingTask(work)).run)
-        except BaseException:
+        except BaseException as error:
             work.close()  # Otherwise Python warns if it has not started.
+            if self.is_closed and type(error) is RuntimeError:  # The call may have sent other requests before this one.
+                raise closed_during_call() from error
             raise
         return result
 

@@ -237,7 +237,9 @@ class Client(SyncKeys):
         self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
         self._default_options = self._async._call_options(None, None)
         """The options of a call that overrides none of the client's defaults."""
-        self._finalizer = weakref.finalize(self, _close_dropped_client, self._background, self._blocking_store)
+        self._finalizer = weakref.finalize(
+            self, _close_dropped_client, self._background, self._runner, self._blocking_store
+        )
         self._finalizer.atexit = False
         self._pickled_as = partial(Client, consistency=consistency), (store,)
 
@@ -440,7 +442,7 @@ class Client(SyncKeys):
         return self._background.run(work)
 
 
-def _close_dropped_client(background: BackgroundLoop, store: BlockingStore | None) -> None:
-    """Close the connections of a client that the application has dropped without closing it."""
-    if background.start_closing() is None and store is not None:
+def _close_dropped_client(background: BackgroundLoop, runner: BlockingRunner, store: BlockingStore | None) -> None:
+    """Close the connections of a client that the application has used, and has dropped without closing it."""
+    if background.start_closing() is None and store is not None and runner.pid is not None:
         store.close_blocking()

@@ -26,6 +26,12 @@ from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, READABLE, WR
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.storage.interruptions import raise_if_interruption
 
+IDLE_CONNECTIONS_MAX = 32
+"""The most idle connections to all endpoints that a client keeps when it opens another connection.
+
+Without a limit, a burst of calls would leave a connection per call at every node, and use up the file descriptors.
+"""
+
 
 class BlockingTransport(SmallClient[BlockingConnection]):
     """Pools the connections of one client's blocking calls. Any number of threads and greenlets may use it."""
@@ -76,7 +82,14 @@ class BlockingTransport(SmallClient[BlockingConnection]):
             return None
         return connection
 
+    def _close_surplus_connections(self) -> None:
+        pools = list(self._idle.values())
+        with suppress(IndexError):  # Other threads have taken the connections.
+            for _ in range(sum(map(len, pools)) - IDLE_CONNECTIONS_MAX):
+                max(pools, key=len).popleft().close()
+
     async def _connect_by_name(self, endpoint: str, deadline_s: float, connect_s: float) -> BlockingConnection:
+        self._close_surplus_connections()
         addresses = self._resolver.addresses_of(endpoint)
         context = self._credentials.context() if endpoint.startswith("https:") else None
         deadline_s = min(deadline_s, time.monotonic() + connect_s)

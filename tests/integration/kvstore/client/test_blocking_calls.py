@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import gc
 import os
 import signal
 import socket
@@ -18,7 +20,7 @@ import pytest
 import kvstore
 from kvstore.api import request_ids
 from kvstore.backends.cluster import nodes
-from kvstore.backends.cluster.transport import known_addresses
+from kvstore.backends.cluster.transport import blocking, known_addresses
 from tests.support.cluster_harness import wait_until
 from tests.support.interruptions import at_each_point
 from tests.support.scripted_node import (
@@ -79,6 +81,16 @@ def test_calls_above_the_concurrency_limit_wait_for_their_turn(serve, monkeypatc
         assert len(node.requests) == 2
         node.is_running.set()
         assert len(list(writes)) == len(node.requests) == 6
+
+
+def test_surplus_idle_connections_are_closed_when_another_node_needs_a_connection(serve, monkeypatch):
+    monkeypatch.setattr(blocking, "IDLE_CONNECTIONS_MAX", 0)
+    first = CurrentNode(VALUE, Respond(503))
+    urls = serve(first, CurrentNode(VALUE))
+    with kvstore.connect(urls, routing=False, timeout=30) as client:
+        client.get("k")
+        client.get("k")
+        assert not client._async._store._nodes.blocking._idle[urls[0]]
 
 
 def test_proxy_gets_its_password_instead_of_the_token(serve):
@@ -151,6 +163,31 @@ def test_write_in_a_signal_handler_does_not_damage_the_write_to_a_file_that_it_i
         assert sorted(results) == list(range(1, int(db.get("n").text) + 1))
 
 
+@pytest.mark.parametrize(("method", "step"), [("get", 5), ("incr", 25)])
+def test_signal_handler_may_close_a_file_with_a_held_lock_at_any_point_of_a_call(tmp_path, method, step):
+    def close():
+        db.close()
+
+    def call_until_closed():
+        with suppress(RuntimeError, kvstore.KvstoreError):
+            getattr(db, method)("n")
+
+    for number, interrupted in enumerate(at_each_point(close, step)):
+        with kvstore.open(tmp_path / "app.db") as db:
+            lock = db.lock(f"job {number}")
+            lock.acquire()
+            interrupted(call_until_closed)
+        with pytest.raises(RuntimeError, match="closed"):
+            db.get("n")
+
+
+def test_dropped_copy_leaves_the_client_open(tmp_path):
+    with kvstore.open(tmp_path / "app.db") as db:
+        copy.copy(db)
+        gc.collect()
+        assert db.incr("n") == 1
+
+
 def test_write_with_a_lost_response_is_retried_only_with_its_request_id(serve):
     node = CurrentNode(WRITTEN, Disconnect(), WRITTEN)
     with kvstore.connect(serve(node)) as client:
@@ -205,6 +242,12 @@ def test_sent_write_has_an_unknown_outcome_if_the_client_is_closed(serve):
         client.put("k", "first")
         with pytest.raises(kvstore.OutcomeUnknown):
             client.put("k", "second")
+
+
+def test_prefix_delete_has_an_unknown_outcome_if_the_client_is_closed_between_its_pages(serve):
+    node = ScriptedNode(Respond(200, {"deleted": 1, "next": "a/1"}))
+    with kvstore.connect(serve(node)) as client, pytest.raises(kvstore.OutcomeUnknown, match="closed"):
+        client.delete_prefix("a/", progress=lambda _: client.close())
 
 
 async def test_new_connections_follow_a_changed_dns_record(monkeypatch):
