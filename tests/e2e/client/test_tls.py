@@ -109,7 +109,7 @@ import threading
 resource.setrlimit(resource.RLIMIT_NOFILE, (400, 400))
 with client.watch("late/") as watch:
     def add_one():
-        with client.register(f"registered/{threading.get_ident()}", ""):
+        with client.register(f"registered/{threading.get_ident()}", "", ttl=3600):
             client.incr("late/n")
     greenlets = [threading.Thread(target=add_one) for _ in range(300)]
     for step in (threading.Thread.start, threading.Thread.join):
