@@ -21,9 +21,9 @@ ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", 
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     for section in re.split(r"^##+ ", (ROOT / "docs/guides/production.md").read_text("utf-8"), flags=re.MULTILINE)
-    if "```" in section
+    if "```sh" in section
 }
-"""The code blocks of the guide, by the heading of their section."""
+"""The code blocks of each section of the guide that has commands, by its heading."""
 _END_MARKER = "-- done --\n"
 
 

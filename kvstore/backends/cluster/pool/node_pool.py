@@ -139,7 +139,7 @@ class NodePool:
             self._pid = os.getpid()
 
     def _reset(self) -> None:
-        self.blocking.close_idle_connections()
+        self.blocking.reset_after_fork()
         self._router = self._new_router()
 
     def _new_router(self) -> Router | None:

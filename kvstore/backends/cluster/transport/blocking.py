@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.transport.blocking_connection import BlockingConnection, Resolver
-from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, lost_response_error
+from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, connect_error, lost_response_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending, encode_request
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
@@ -22,6 +22,7 @@ from kvstore.backends.cluster.transport.response_parser import ResponseParser
 from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S
 from kvstore.backends.credentials import Credentials
+from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, READABLE, WRITABLE, suspend
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.storage.interruptions import raise_if_interruption
@@ -31,6 +32,15 @@ IDLE_CONNECTIONS_MAX = 32
 
 Without a limit, a burst of calls would leave a connection per call at every node, and use up the file descriptors.
 """
+HANDSHAKES_MAX = 8
+"""The most connections to one endpoint that a client opens at the same time.
+
+TLS handshakes share the processor, so in a larger burst they could all exceed the connect timeout, again and again.
+"""
+HANDSHAKE_POLL_S = 0.002
+"""The first pause of a call that waits for its turn to connect. The pauses grow by a quarter of the time waited."""
+HANDSHAKE_POLL_S_MAX = 0.1
+"""The longest such pause, which is well below the connect timeout."""
 
 
 class BlockingTransport(SmallClient[BlockingConnection]):
@@ -43,6 +53,10 @@ class BlockingTransport(SmallClient[BlockingConnection]):
         self._resolver = Resolver()
         self._idle: defaultdict[str, deque[BlockingConnection]] = defaultdict(deque)
         """The idle connections to each endpoint, with the most recently used one last."""
+        self._handshakes: defaultdict[str, set[object]] = defaultdict(set)
+        """A marker for each connection that is being opened, by endpoint."""
+        self._connected_s: dict[str, float] = {}
+        """When a connection to each endpoint was last established."""
 
     def send(self, endpoint: str, call: Call) -> BlockingExchange:
         """Start to send an API call on an idle connection. Its result is Pending.NOT_SENT if there is none."""
@@ -54,7 +68,7 @@ class BlockingTransport(SmallClient[BlockingConnection]):
         idle = self._idle[connection.endpoint]
         idle.append(connection)
         if self.is_closed:
-            self.close_idle_connections()
+            self._close_idle_connections()
         try:
             if connection.last_used_s - idle[0].last_used_s > IDLE_TIMEOUT_S:
                 idle.popleft().close()
@@ -64,10 +78,14 @@ class BlockingTransport(SmallClient[BlockingConnection]):
     def close(self) -> None:
         """Close the idle connections, and each busy one when its request ends."""
         self.is_closed = True
-        self.close_idle_connections()
+        self._close_idle_connections()
 
-    def close_idle_connections(self) -> None:
-        """Close this process's copies of the idle connections. In a forked child, that does not disturb the parent."""
+    def reset_after_fork(self) -> None:
+        """Forget the parent's connections. Closing the child's copies of them does not disturb the parent."""
+        self._handshakes.clear()
+        self._close_idle_connections()
+
+    def _close_idle_connections(self) -> None:
         for idle in list(self._idle.values()):
             with suppress(IndexError):
                 while True:
@@ -89,11 +107,28 @@ class BlockingTransport(SmallClient[BlockingConnection]):
                 max(pools, key=len).popleft().close()
 
     async def _connect_by_name(self, endpoint: str, deadline_s: float, connect_s: float) -> BlockingConnection:
-        self._close_surplus_connections()
         addresses = self._resolver.addresses_of(endpoint)
         context = self._credentials.context() if endpoint.startswith("https:") else None
-        deadline_s = min(deadline_s, time.monotonic() + connect_s)
-        connection = await BlockingConnection.open(endpoint, addresses, context, deadline_s)
+        handshakes = self._handshakes[endpoint]
+        began_s = now_s = time.monotonic()
+        until_s = min(deadline_s, began_s + connect_s)
+        while len(handshakes) >= HANDSHAKES_MAX:
+            if now_s >= until_s:
+                raise connect_error(TimeoutError(), endpoint)
+            await waits.sleep(min(HANDSHAKE_POLL_S + (now_s - began_s) / 4, HANDSHAKE_POLL_S_MAX, until_s - now_s))
+            if (idle := self._take_idle(endpoint)) is not None:
+                return idle
+            now_s = time.monotonic()
+            # The connect timeout detects a dead node, so it starts again whenever another call gets through.
+            until_s = min(deadline_s, max(began_s, self._connected_s.get(endpoint, began_s)) + connect_s)
+        marker = object()
+        try:
+            handshakes.add(marker)
+            self._close_surplus_connections()
+            connection = await BlockingConnection.open(endpoint, addresses, context, until_s)
+        finally:
+            handshakes.discard(marker)
+        self._connected_s[endpoint] = time.monotonic()
         connection.is_accepted = self.open_ports.is_open(endpoint)
         self._addresses.remember(endpoint, connection.address)
         return connection

@@ -24,10 +24,11 @@ if __name__ == "__main__":
 
         run_all = multiprocessing.get_context(kind).Pool(2).map
     elif kind == "celery":
-        from tasks import overrun, work
+        from tasks import deliver, overrun, work
 
         def run_all(_, names):
             results = [overrun.delay(), *map(work.delay, names)]
+            deliver()
             first, *others = (result.get(interval=0.02) for result in results)
             assert first == "interrupted"
             return others

@@ -271,7 +271,6 @@ async def test_synchronous_client_on_a_slow_network_does_not_connect_for_every_w
 
     monkeypatch.setattr(open_ports, "OPEN_S", 0)
     monkeypatch.setattr(liveness_probe, "QUIET_S", TIMEOUT_S)
-    monkeypatch.setattr(blocking, "RECONNECT_S", TIMEOUT_S)
     await asyncio.to_thread(write)
     assert node.server._listener.opened < 5
 
