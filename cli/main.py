@@ -31,7 +31,7 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     )
     from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT_HELP, OUTPUTS, credentials_options, file_flag, option
-    from kvstore.cli.common.output import OutputFailed, note, prepare_streams
+    from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams
     from kvstore.errors import KvstoreError
 
 COMMANDS = (

@@ -8,9 +8,22 @@ from typing import Any, get_args
 from kvstore.cluster.assembly import NodeComponents
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.stats import StatsSample
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.lock_messages import LockPeerRequest
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.locks import LockPeerRequest
+from kvstore.cluster.protocol.messages.ranges import ReadRange
+from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, ProgressRequest, StreamRequest
+from kvstore.cluster.protocol.messages.repair import (
+    CompareEntries,
+    CompareLeaves,
+    CompareRoots,
+    ConfirmBarrier,
+    Inventory,
+    Purge,
+    RaiseBarrier,
+    RaisePromise,
+    RepairPartition,
+)
+from kvstore.cluster.protocol.messages.replication import (
     AcceptMany,
     DigestRead,
     Forward,
@@ -27,23 +40,10 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
     WrongEpoch,
 )
-from kvstore.cluster.protocol.range_messages import ReadRange
-from kvstore.cluster.protocol.rebalancing_messages import PrimaryHandoffRequest, ProgressRequest, StreamRequest
-from kvstore.cluster.protocol.repair_messages import (
-    CompareEntries,
-    CompareLeaves,
-    CompareRoots,
-    ConfirmBarrier,
-    Inventory,
-    Purge,
-    RaiseBarrier,
-    RaisePromise,
-    RepairPartition,
-)
-from kvstore.cluster.protocol.snapshot_messages import ReadSnapshot, ReadSnapshotRange, SnapshotRequest
-from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
-from kvstore.cluster.protocol.trace_messages import FetchSpans
-from kvstore.cluster.protocol.watch_messages import ListExpiringKeys, ReadChangeLog
+from kvstore.cluster.protocol.messages.snapshots import ReadSnapshot, ReadSnapshotRange, SnapshotRequest
+from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
+from kvstore.cluster.protocol.messages.traces import FetchSpans
+from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog
 
 Handler = Callable[[Any, int, Respond, int], None]
 """Handles one type of request. The arguments are those of RequestDispatcher.dispatch."""

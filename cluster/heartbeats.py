@@ -17,8 +17,8 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
-from kvstore.cluster.protocol.messages import PeerResult, Respond
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
+from kvstore.cluster.protocol.messages.replication import PeerResult, Respond
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.snapshots.restore_status import RestoreStatus

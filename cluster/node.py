@@ -23,8 +23,8 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.model.stats import StatsSample
-from kvstore.cluster.protocol.messages import PeerResult, ReadRecord, RecordReply, Unhealthy
-from kvstore.cluster.protocol.repair_messages import PartitionRepaired, RepairPartition
+from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
+from kvstore.cluster.protocol.messages.replication import PeerResult, ReadRecord, RecordReply, Unhealthy
 from kvstore.cluster.rebalancing.epoch_metadata import NEW_DIRECTORY_REASON, epoch_metadata
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 

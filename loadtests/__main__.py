@@ -16,7 +16,7 @@ import click
 import msgspec
 
 from kvstore.cli.common.options import DURATION
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.tools.local.cluster import HOST, ClusterFailed, plain_environment
 from loadtests.fresh_cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, start_process
 from loadtests.profiles import PROFILES

@@ -1,7 +1,7 @@
 """The request log of a key, which lists recent idempotent writes and their results so that retries are recognised.
 
 The log is part of the record, so it is chosen, stored and repaired together with the value. The rules that use it are
-in cluster/protocol/retries.py.
+in cluster/protocol/writes/retries.py.
 """
 
 from __future__ import annotations

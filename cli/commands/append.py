@@ -7,12 +7,12 @@ from typing import Any
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import atomic_update_options, ttl_if_new_option
-from kvstore.cli.common.key_output import write_result_fields
-from kvstore.cli.common.key_requests import run_atomic_update
+from kvstore.cli.common.keys.options import atomic_update_options, ttl_if_new_option
+from kvstore.cli.common.keys.requests import run_atomic_update
+from kvstore.cli.common.keys.results import write_result_fields
+from kvstore.cli.common.keys.value_files import read_value
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option
-from kvstore.cli.common.output import show_fields
-from kvstore.cli.common.value_files import read_value
+from kvstore.cli.common.terminal.output import show_fields
 from kvstore.values import Append
 
 

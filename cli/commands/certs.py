@@ -16,7 +16,7 @@ from kvstore.api.text_values import split_list
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import NewPath, ParsedType, option, output_option
-from kvstore.cli.common.output import note, show_rows
+from kvstore.cli.common.terminal.output import note, show_rows
 
 if TYPE_CHECKING:
     from kvstore.tls.authority import Authority, Issued

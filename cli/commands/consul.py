@@ -20,8 +20,8 @@ from kvstore.cli.common.connect import create_store
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Decorated, ParsedType, connection_options, file_option, option
-from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
+from kvstore.cli.common.terminal.output import note
 from kvstore.tools.consul.settings import Settings
 
 CLOCK_ALLOWANCE_S = 5.0

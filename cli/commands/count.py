@@ -6,8 +6,8 @@ import click
 
 from kvstore.backends import prefixes
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_output import key_count_progress, show_number
-from kvstore.cli.common.key_requests import run_request
+from kvstore.cli.common.keys.requests import run_request
+from kvstore.cli.common.keys.results import key_count_progress, show_number
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, request_options
 
 

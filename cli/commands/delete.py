@@ -5,17 +5,17 @@ from __future__ import annotations
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import (
+from kvstore.cli.common.keys.options import (
     fence_option,
     if_match_option,
     ignore_file_variable,
     parse_if_match,
     resolve_fence,
 )
-from kvstore.cli.common.key_output import key_count_progress
-from kvstore.cli.common.key_requests import run_request, write_and_show
+from kvstore.cli.common.keys.requests import run_request, write_and_show
+from kvstore.cli.common.keys.results import key_count_progress
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, writing_options
-from kvstore.cli.common.output import escape_unprintable, show_fields
+from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 from kvstore.values import Delete
 
 

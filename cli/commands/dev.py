@@ -23,12 +23,12 @@ from kvstore.api.durations import parse_seconds
 from kvstore.api.paths import CLUSTER
 from kvstore.api.text_files import redact_path
 from kvstore.backends.credentials import VARIABLES
-from kvstore.cli.common.cluster_overview import ClusterOverview
+from kvstore.cli.common.admin.local_ports import NODES_MAX, base_port_option, refuse_busy_ports
+from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.local_ports import NODES_MAX, base_port_option, refuse_busy_ports
 from kvstore.cli.common.options import NewPath, ParsedType, env_variable_for, option
-from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import install_signal_handlers, run
+from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.server.config.settings import SETTINGS
 from kvstore.tools.local.cluster import (

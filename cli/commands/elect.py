@@ -7,14 +7,14 @@ from typing import Any
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.lock_options import (
+from kvstore.cli.common.locks.options import (
     TokenCommand,
     holder_parameters,
     lease_options,
     lock_store_options,
     name_argument,
 )
-from kvstore.cli.common.lock_requests import (
+from kvstore.cli.common.locks.requests import (
     LEADERSHIP,
     acquire_lease,
     fetch_held_lock,
@@ -22,7 +22,7 @@ from kvstore.cli.common.lock_requests import (
     renew_or_release,
 )
 from kvstore.cli.common.options import DashArgumentCommand, common_options, option
-from kvstore.cli.common.output import show_fields
+from kvstore.cli.common.terminal.output import show_fields
 
 
 @click.group("elect")

@@ -6,9 +6,9 @@ import click
 
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_requests import run_request
+from kvstore.cli.common.keys.requests import run_request
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, request_options
-from kvstore.cli.common.output import show_fields
+from kvstore.cli.common.terminal.output import show_fields
 
 
 @click.command("exists", cls=DashArgumentCommand)

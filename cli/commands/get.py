@@ -14,12 +14,12 @@ from kvstore.backends.store import TIMEOUT_S, CallOptions, Store
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import ignore_file_variable, read_can_carry_fence, resolve_fence, value_file_option
-from kvstore.cli.common.key_output import entry_fields, show_receipt
-from kvstore.cli.common.key_requests import key_not_found, run_request, to_call_options
+from kvstore.cli.common.keys.options import ignore_file_variable, read_can_carry_fence, resolve_fence, value_file_option
+from kvstore.cli.common.keys.requests import key_not_found, run_request, to_call_options
+from kvstore.cli.common.keys.results import entry_fields, show_receipt
+from kvstore.cli.common.keys.value_files import refuse_to_overwrite_store, write_file
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option, reading_options
-from kvstore.cli.common.output import escape_unprintable, show_fields, write_bytes
-from kvstore.cli.common.value_files import refuse_to_overwrite_store, write_file
+from kvstore.cli.common.terminal.output import escape_unprintable, show_fields, write_bytes
 from kvstore.errors import KvstoreError
 from kvstore.values import Get, Value
 

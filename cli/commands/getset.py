@@ -7,12 +7,12 @@ from typing import Any
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import atomic_update_options, value_options
-from kvstore.cli.common.key_output import entry_fields
-from kvstore.cli.common.key_requests import run_atomic_update
+from kvstore.cli.common.keys.options import atomic_update_options, value_options
+from kvstore.cli.common.keys.requests import run_atomic_update
+from kvstore.cli.common.keys.results import entry_fields
+from kvstore.cli.common.keys.value_files import read_value
 from kvstore.cli.common.options import KEY, DashArgumentCommand
-from kvstore.cli.common.output import show_fields, write_bytes
-from kvstore.cli.common.value_files import read_value
+from kvstore.cli.common.terminal.output import show_fields, write_bytes
 from kvstore.values import GetSet
 
 

@@ -16,8 +16,8 @@ from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import TOKEN_ADVICE, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import connection_options
-from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
+from kvstore.cli.common.terminal.output import note
 from kvstore.errors import NotAllowed
 from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http_get, parse_readiness
 

@@ -7,9 +7,9 @@ from typing import Any
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import atomic_update_options, ttl_if_new_option
-from kvstore.cli.common.key_output import show_number
-from kvstore.cli.common.key_requests import run_atomic_update
+from kvstore.cli.common.keys.options import atomic_update_options, ttl_if_new_option
+from kvstore.cli.common.keys.requests import run_atomic_update
+from kvstore.cli.common.keys.results import show_number
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option
 from kvstore.values import Incr
 

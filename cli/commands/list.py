@@ -10,11 +10,11 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.arguments import to_list_options
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import ignore_file_variable
-from kvstore.cli.common.key_output import entry_fields, show_receipt
-from kvstore.cli.common.key_requests import run_request
+from kvstore.cli.common.keys.options import ignore_file_variable
+from kvstore.cli.common.keys.requests import run_request
+from kvstore.cli.common.keys.results import entry_fields, show_receipt
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_flag, option, reading_options
-from kvstore.cli.common.output import Row, RowStream
+from kvstore.cli.common.terminal.output import Row, RowStream
 from kvstore.values import Entry
 
 

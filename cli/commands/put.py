@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import (
+from kvstore.cli.common.keys.options import (
     fence_option,
     if_match_option,
     ignore_file_variable,
@@ -16,9 +16,9 @@ from kvstore.cli.common.key_options import (
     value_file_option,
     value_options,
 )
-from kvstore.cli.common.key_requests import write_and_show
+from kvstore.cli.common.keys.requests import write_and_show
+from kvstore.cli.common.keys.value_files import read_value
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option, writing_options
-from kvstore.cli.common.value_files import read_value
 from kvstore.values import Put
 
 

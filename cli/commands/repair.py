@@ -12,8 +12,8 @@ from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options, option
-from kvstore.cli.common.output import note, show_fields, wants_json
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.output import note, show_fields, wants_json
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError, NotAllowed
 

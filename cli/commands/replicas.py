@@ -11,7 +11,7 @@ from kvstore.api.paths import PLACEMENT
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options
-from kvstore.cli.common.output import show_rows
+from kvstore.cli.common.terminal.output import show_rows
 
 
 @click.command("replicas", cls=DashArgumentCommand)

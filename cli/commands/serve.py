@@ -10,7 +10,7 @@ import click
 from kvstore.api.text_values import suspicious_path_part
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.options import option
-from kvstore.cli.common.output import note
+from kvstore.cli.common.terminal.output import note
 from kvstore.server.config.settings import SETTINGS, Setting
 
 

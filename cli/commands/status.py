@@ -10,13 +10,13 @@ import click
 import msgspec
 
 from kvstore.api.paths import PROGRESS
-from kvstore.cli.common.admin_client import AdminClient, DiscoveredNodes, NodeStatus, all_failed_error
-from kvstore.cli.common.cluster_overview import ClusterOverview, ConvergenceOverview, MemberOverview
+from kvstore.cli.common.admin.client import AdminClient, DiscoveredNodes, NodeStatus, all_failed_error
+from kvstore.cli.common.admin.membership_progress import describe_change, is_in_progress
+from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOverview, MemberOverview
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.membership_progress import describe_change, is_in_progress
 from kvstore.cli.common.options import common_options
-from kvstore.cli.common.output import note, show_rows
+from kvstore.cli.common.terminal.output import note, show_rows
 from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 from kvstore.errors import KvstoreError
 

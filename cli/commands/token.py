@@ -31,8 +31,8 @@ from kvstore.cli.common.options import (
     option,
     output_option,
 )
-from kvstore.cli.common.output import escape_unprintable, note, show_fields, show_rows, wants_json
 from kvstore.cli.common.signals import track_change
+from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows, wants_json
 from kvstore.errors import OutcomeUnknown
 from kvstore.server.auth.permissions import PermissionGrant
 

@@ -7,10 +7,10 @@ from typing import Any
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import atomic_update_options, parse_ttl
-from kvstore.cli.common.key_requests import key_not_found, run_atomic_update
+from kvstore.cli.common.keys.options import atomic_update_options, parse_ttl
+from kvstore.cli.common.keys.requests import key_not_found, run_atomic_update
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option
-from kvstore.cli.common.output import show_fields
+from kvstore.cli.common.terminal.output import show_fields
 from kvstore.errors import NotFound
 from kvstore.values import Touch
 

@@ -18,12 +18,12 @@ from kvstore.backends.store import TIMEOUT_S
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_requests import to_call_options
+from kvstore.cli.common.keys.requests import to_call_options
+from kvstore.cli.common.keys.value_files import read_value
 from kvstore.cli.common.options import KEY, DashArgumentCommand, tracing_options
-from kvstore.cli.common.output import escape_unprintable, show_fields, wants_json
 from kvstore.cli.common.signals import track_change
-from kvstore.cli.common.value_files import read_value
-from kvstore.cluster.protocol.trace_messages import FETCH_SPANS_TIMEOUT_S, TraceSpan
+from kvstore.cli.common.terminal.output import escape_unprintable, show_fields, wants_json
+from kvstore.cluster.protocol.messages.traces import FETCH_SPANS_TIMEOUT_S, TraceSpan
 from kvstore.cluster.tracing.attribution import walk
 from kvstore.errors import KvstoreError
 from kvstore.server.tracing.request_trace import HEADER, RequestTrace, describe_time_share

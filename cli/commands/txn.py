@@ -16,12 +16,12 @@ from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.api.operation_json import TxnComparison, TxnOperation
 from kvstore.backends.arguments import normalize_comparison, normalize_operation
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_options import fence_option, parse_fence, parse_if_match, parse_ttl, resolve_fence
-from kvstore.cli.common.key_output import entry_fields
-from kvstore.cli.common.key_requests import run_request
+from kvstore.cli.common.keys.options import fence_option, parse_fence, parse_if_match, parse_ttl, resolve_fence
+from kvstore.cli.common.keys.requests import run_request
+from kvstore.cli.common.keys.results import entry_fields
+from kvstore.cli.common.keys.value_files import read_file
 from kvstore.cli.common.options import DashArgumentCommand, atomic_options
-from kvstore.cli.common.output import escape_unprintable, show_rows
-from kvstore.cli.common.value_files import read_file
+from kvstore.cli.common.terminal.output import escape_unprintable, show_rows
 from kvstore.errors import KvstoreError
 from kvstore.values import Compare, Get, GetSet, Incr, Touch, TxnStep
 

@@ -12,8 +12,8 @@ from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option, store_options, timeout_option
-from kvstore.cli.common.output import escape_unprintable, show_fields
 from kvstore.cli.common.signals import track_change
+from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 
 if TYPE_CHECKING:
     from kvstore.backends.store import Store

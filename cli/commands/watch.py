@@ -15,13 +15,13 @@ import click
 
 from kvstore.api.paths import value_fields
 from kvstore.backends.events import Event
-from kvstore.cli.common.child_process import CannotStart, CommandProcess, reap_orphans
 from kvstore.cli.common.connect import create_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, DashArgumentCommand, option, store_options
-from kvstore.cli.common.output import escape_unprintable, note, wants_json
+from kvstore.cli.common.processes.child_process import CannotStart, CommandProcess, reap_orphans
 from kvstore.cli.common.signals import run
+from kvstore.cli.common.terminal.output import escape_unprintable, note, wants_json
 from kvstore.client.async_client import AsyncClient
 
 GRACE_S = 5.0

@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 from kvstore.api.addresses import DEFAULT_ENDPOINTS, backend_kind, parse_endpoints, parse_file_address
 from kvstore.cli.common.errors import TOKEN_ADVICE
-from kvstore.cli.common.output import note
+from kvstore.cli.common.terminal.output import note
 
 if TYPE_CHECKING:  # Importing the client takes 0.2 s, and `serve` and `--help` do not need it.
     from kvstore.backends.credentials import Credentials

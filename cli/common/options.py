@@ -18,7 +18,7 @@ from click.core import ParameterSource
 from kvstore.api.durations import parse_seconds
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import SOURCE_PRECEDENCE, TOKEN_EXPOSURE, CliOptions
-from kvstore.cli.common.output import note
+from kvstore.cli.common.terminal.output import note
 
 OUTPUTS = ("table", "json")
 OUTPUT_HELP = "Output format. [default: table in a terminal, otherwise json]"

@@ -47,7 +47,7 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
-from kvstore.cluster.protocol.messages import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime import tasks
 from kvstore.cluster.runtime.tasks import call_safely

@@ -17,7 +17,7 @@ from typing import Any
 from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Change,
     ChangeOutcome,
     PeerRequest,

@@ -2,7 +2,7 @@
 
 The clocks of nodes differ. A weak or eventual read simply uses the coordinator's clock. A strong read must not, because
 a later read through a node with a slower clock would show the value again. So for a strong read, the key's primary
-commits the expiry in a read-back proposal (protocol/proposer.py), and the read returns the committed record.
+commits the expiry in a read-back proposal (protocol/writes/proposer.py), and the read returns the committed record.
 """
 
 from __future__ import annotations

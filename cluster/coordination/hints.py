@@ -31,8 +31,8 @@ import structlog
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
-from kvstore.cluster.protocol.weak_write import is_acknowledged
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted, PeerResult, Refused
+from kvstore.cluster.protocol.writes.weak_write import is_acknowledged
 from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import HintPage, StorageEngine, StorageError

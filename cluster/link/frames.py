@@ -21,7 +21,8 @@ from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.intents import CommitOrAbort, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.rebalancing import FetchStatesReply
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     DigestRead,
     Forward,
@@ -37,8 +38,7 @@ from kvstore.cluster.protocol.messages import (
     UnderEpoch,
     WrongEpoch,
 )
-from kvstore.cluster.protocol.rebalancing_messages import FetchStatesReply
-from kvstore.cluster.protocol.snapshot_messages import ReadSnapshotReply
+from kvstore.cluster.protocol.messages.snapshots import ReadSnapshotReply
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 """The largest frame that a node accepts. A larger one closes the connection.

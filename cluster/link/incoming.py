@@ -51,7 +51,7 @@ from kvstore.cluster.link.handshake import (
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.tls import TLS_FIRST_BYTES, TlsServerLayer
 from kvstore.cluster.membership.topology import Member, encode_topology
-from kvstore.cluster.protocol.messages import PeerReply
+from kvstore.cluster.protocol.messages.replication import PeerReply
 
 UNAUTHENTICATED_MAX = 128
 """The most connections that may be in the handshake at once.

@@ -11,7 +11,7 @@ from kvstore.cluster.link.handshake import HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     PeerRequest,
     Respond,
     Unhealthy,

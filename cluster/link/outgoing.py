@@ -31,7 +31,7 @@ from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.span_recorder import RecordedWait
 from kvstore.cluster.link.tls import TlsConnectionError, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
-from kvstore.cluster.protocol.messages import NoReply, PeerRequest, PeerResult, WrongEpoch, has_more
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult, WrongEpoch, has_more
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.cluster.runtime.tasks import call_safely
 

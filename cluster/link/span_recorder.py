@@ -15,9 +15,9 @@ from typing import Any
 
 import msgspec
 
-from kvstore.cluster.protocol import messages
-from kvstore.cluster.protocol.lock_messages import LockAcquire, LockStep
-from kvstore.cluster.protocol.range_messages import ReadRange
+from kvstore.cluster.protocol.messages import replication as messages
+from kvstore.cluster.protocol.messages.locks import LockAcquire, LockStep
+from kvstore.cluster.protocol.messages.ranges import ReadRange
 
 LONG_WAIT_S = 0.02
 """For request tracing, waits at least this long are kept in their own buffer, where short waits cannot push them out.

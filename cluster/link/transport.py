@@ -18,7 +18,7 @@ from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import NOT_SENT, OnReply, PeerDialler
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import AcceptMany, NoReply, PeerRequest, PeerResult
+from kvstore.cluster.protocol.messages.replication import AcceptMany, NoReply, PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 

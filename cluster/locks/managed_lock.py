@@ -27,7 +27,7 @@ from kvstore.cluster.model.locks.outcomes import (
 )
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockRequest, LockState
-from kvstore.cluster.protocol.lock_messages import (
+from kvstore.cluster.protocol.messages.locks import (
     LockStepOutcome,
     WaiterEntry,
 )

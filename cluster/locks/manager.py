@@ -39,7 +39,7 @@ from kvstore.cluster.model.locks.outcomes import (
 )
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.state import LockGrant, LockState, decode, encode
-from kvstore.cluster.protocol.lock_messages import (
+from kvstore.cluster.protocol.messages.locks import (
     CollectWaiters,
     CollectWaitersReply,
     InspectLocks,
@@ -56,7 +56,7 @@ from kvstore.cluster.protocol.lock_messages import (
     RegisterWaiters,
     WaiterEntry,
 )
-from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.keyspace import partition_of
 

@@ -36,7 +36,7 @@ from kvstore.cluster.model.locks.outcomes import (
 )
 from kvstore.cluster.model.locks.state import LockRequest
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown
-from kvstore.cluster.protocol.lock_messages import (
+from kvstore.cluster.protocol.messages.locks import (
     CollectWaiters,
     CollectWaitersReply,
     LockAcquire,
@@ -49,7 +49,7 @@ from kvstore.cluster.protocol.lock_messages import (
     LockWithdraw,
     WaiterEntry,
 )
-from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.tasks import Tasks, await_with_timer, set_result_once
 from kvstore.storage.keyspace import partition_of
 

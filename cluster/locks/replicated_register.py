@@ -38,7 +38,7 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
 )
-from kvstore.cluster.protocol.messages import ChangeOutcome
+from kvstore.cluster.protocol.messages.replication import ChangeOutcome
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.record import Record
 

@@ -34,14 +34,14 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     TimedOut,
 )
-from kvstore.cluster.protocol.lock_messages import (
+from kvstore.cluster.protocol.messages.locks import (
     InspectLocks,
     InspectLocksReply,
     LockAcquire,
     LockPeerRequest,
     LockStep,
 )
-from kvstore.cluster.protocol.messages import Respond, Unhealthy
+from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 from kvstore.cluster.runtime.tasks import Tasks
 
 INSPECT_TIMEOUT_S = 0.5

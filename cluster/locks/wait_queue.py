@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Collection, Iterator
 
-from kvstore.cluster.protocol.lock_messages import WaiterEntry
+from kvstore.cluster.protocol.messages.locks import WaiterEntry
 
 WAITER_TIMEOUT_S = 6.0
 """A client is dropped from a lock's queue if its node has not confirmed for this long that it is still waiting.

@@ -16,13 +16,13 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.outcomes import (
     WaiterConnection,
 )
-from kvstore.cluster.protocol.lock_messages import (
+from kvstore.cluster.protocol.messages.locks import (
     LockQueueReply,
     LockStepOutcome,
     RegisterWaiters,
     WaiterEntry,
 )
-from kvstore.cluster.protocol.messages import PeerResult
+from kvstore.cluster.protocol.messages.replication import PeerResult
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 
 MANAGER_CHECK_S = 0.1

@@ -27,7 +27,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec import structs
 
-from kvstore.cluster.protocol.heartbeat_messages import RememberedState
+from kvstore.cluster.protocol.messages.heartbeats import RememberedState
 
 PEERS = "peers"
 """The node metadata key for the peer history, which holds each peer's data directory id and count of disk commits."""

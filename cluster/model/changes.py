@@ -39,7 +39,7 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     keeps_value: bool = False
     """True if this put changes only the TTL, because it combines several touch operations."""
     request_id: RequestId | None = None
-    """Identifies the write across retries, so that it is applied at most once (protocol/retries.py)."""
+    """Identifies the write across retries, so that it is applied at most once (protocol/writes/retries.py)."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the key's new record after this put, or None if the put cannot be applied to the current record

@@ -114,7 +114,7 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
     """The coordinator's time in Unix milliseconds. The TTL counts from this time."""
     request_id: RequestId | None = None
     """Identifies an operation outside a transaction across retries, so that it is applied at most once
-    (protocol/retries.py).
+    (protocol/writes/retries.py).
     """
 
     @property

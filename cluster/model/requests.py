@@ -100,7 +100,7 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
     competing conditional writes, the client that has been retrying longest goes first.
     """
     request_id: RequestId | None = None
-    """Identifies a strong write across retries, so that it is applied at most once (protocol/retries.py)."""
+    """Identifies a strong write across retries, so that it is applied at most once (protocol/writes/retries.py)."""
     is_sole_writer: bool = False
     """True if no other node is expected to write the key. A coordinator that is a replica of the key then proposes the
     write itself, instead of forwarding it to the key's primary. If the expectation is wrong, the write is still safe.

@@ -39,7 +39,15 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.cluster.protocol.messages import Accept, Accepted, PeerReply, Prepare, Promised, Refused, Unhealthy
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    Accepted,
+    PeerReply,
+    Prepare,
+    Promised,
+    Refused,
+    Unhealthy,
+)
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import Record, ReplicaState
 

@@ -11,7 +11,7 @@ from kvstore.cluster.model.changes import Compute, Merge, PutChange
 from kvstore.cluster.model.intents import WriteIntent
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.protocol.messages import Change
+from kvstore.cluster.protocol.messages.replication import Change
 from kvstore.storage.record import Record, is_intent
 
 REGISTER_BYTES_MAX = 4_096

@@ -19,7 +19,7 @@ from collections.abc import Generator, Mapping
 import msgspec
 
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.messages import Accept, Accepted, ReadRecord, RecordReply
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted, ReadRecord, RecordReply
 from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.storage.ballot import NONE

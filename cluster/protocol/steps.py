@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from kvstore.cluster.protocol.messages import Change, PeerRequest, PeerResult
+from kvstore.cluster.protocol.messages.replication import Change, PeerRequest, PeerResult
 
 Replies = list[tuple[int, PeerResult]]
 """The replies to one request as (node id, reply) pairs, in order of arrival."""

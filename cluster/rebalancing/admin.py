@@ -18,7 +18,7 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.steps import Join, MembershipStep, Replace, add_step
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.rebalancing_messages import MeasurePartition, MeasurePartitionReply
+from kvstore.cluster.protocol.messages.rebalancing import MeasurePartition, MeasurePartitionReply
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import (
     ChangePlan,

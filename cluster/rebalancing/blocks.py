@@ -13,7 +13,7 @@ from hashlib import sha256
 
 import msgspec
 
-from kvstore.cluster.protocol.rebalancing_messages import ListPartitionReply
+from kvstore.cluster.protocol.messages.rebalancing import ListPartitionReply
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.storage.engine import RowSummary
 

@@ -9,8 +9,7 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.monitors.disk import SpaceReclaimer
-from kvstore.cluster.protocol.messages import PeerReply, Respond, Unhealthy
-from kvstore.cluster.protocol.rebalancing_messages import (
+from kvstore.cluster.protocol.messages.rebalancing import (
     FetchStates,
     FetchStatesReply,
     ListPartition,
@@ -21,6 +20,7 @@ from kvstore.cluster.protocol.rebalancing_messages import (
     RebalancingAck,
     StreamRequest,
 )
+from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Unhealthy
 from kvstore.cluster.rebalancing.blocks import block_digest
 from kvstore.cluster.rebalancing.throttle import Throttle
 from kvstore.cluster.recovery.source import PAGE_ROWS_MAX

@@ -11,7 +11,7 @@ from kvstore.cluster.membership.epochs import surviving_replicas
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.keys import TOKENS_KEY
-from kvstore.cluster.protocol.rebalancing_messages import MeasurePartitionReply
+from kvstore.cluster.protocol.messages.rebalancing import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, DataLoss, MemberShare, Transfer
 from kvstore.storage.keyspace import partition_of
 

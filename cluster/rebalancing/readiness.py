@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.rebalancing_messages import ProgressReply
+from kvstore.cluster.protocol.messages.rebalancing import ProgressReply
 
 Reports = Mapping[int, ProgressReply]
 """Each member's report on its progress in the current phase of a membership change, by node id, if it replied."""

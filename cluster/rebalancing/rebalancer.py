@@ -17,8 +17,8 @@ from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrite
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.epochs import advance_change
 from kvstore.cluster.membership.topology import ChangePhase, Topology
-from kvstore.cluster.protocol.messages import Respond, Unhealthy
-from kvstore.cluster.protocol.rebalancing_messages import ProgressReply, ProgressRequest
+from kvstore.cluster.protocol.messages.rebalancing import ProgressReply, ProgressRequest
+from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import ChangeError
 from kvstore.cluster.rebalancing.partition_source import PartitionSource

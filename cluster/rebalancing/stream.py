@@ -29,7 +29,15 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.requests import WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.rebalancing import (
+    FetchStates,
+    FetchStatesReply,
+    ListPartition,
+    ListPartitionReply,
+    RaiseWatermarks,
+    RebalancingAck,
+)
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptedMany,
     AcceptMany,
@@ -41,14 +49,6 @@ from kvstore.cluster.protocol.messages import (
     RecordReply,
     UnderEpoch,
     Unhealthy,
-)
-from kvstore.cluster.protocol.rebalancing_messages import (
-    FetchStates,
-    FetchStatesReply,
-    ListPartition,
-    ListPartitionReply,
-    RaiseWatermarks,
-    RebalancingAck,
 )
 from kvstore.cluster.rebalancing.blocks import expand_digests, plan_copies, rows_up_to
 from kvstore.cluster.rebalancing.partition_source import size_of

@@ -25,7 +25,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import READ_BACK, Compute, ReadBack
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     PeerReply,
     PeerRequest,
@@ -37,7 +37,7 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
 )
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.rebalancing.outcomes import ChangeUnavailable, ChangeUnknown
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.ballot import NONE

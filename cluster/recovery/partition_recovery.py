@@ -23,9 +23,9 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.protocol.messages import ReadRecord, RecordReply
-from kvstore.cluster.protocol.rebalancing_messages import FetchStates, FetchStatesReply
-from kvstore.cluster.protocol.repair_messages import Inventory, InventoryReply, PromiseRaised, RaisePromise
+from kvstore.cluster.protocol.messages.rebalancing import FetchStates, FetchStatesReply
+from kvstore.cluster.protocol.messages.repair import Inventory, InventoryReply, PromiseRaised, RaisePromise
+from kvstore.cluster.protocol.messages.replication import ReadRecord, RecordReply
 from kvstore.cluster.recovery.plan import common_end, plan_recovery, record_identities
 from kvstore.cluster.recovery.rounds import RecoveryRounds
 from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM

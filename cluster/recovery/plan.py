@@ -15,8 +15,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvstore.cluster.protocol.rebalancing_messages import ListPartitionReply
-from kvstore.cluster.protocol.repair_messages import InventoryReply
+from kvstore.cluster.protocol.messages.rebalancing import ListPartitionReply
+from kvstore.cluster.protocol.messages.repair import InventoryReply
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary

@@ -17,9 +17,9 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.messages import PeerRequest, PeerResult
+from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of

@@ -7,8 +7,8 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.messages import Respond, Unhealthy
-from kvstore.cluster.protocol.repair_messages import Inventory, InventoryReply, PromiseRaised, RaisePromise
+from kvstore.cluster.protocol.messages.repair import Inventory, InventoryReply, PromiseRaised, RaisePromise
+from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageError
 

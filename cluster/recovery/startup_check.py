@@ -16,7 +16,7 @@ from enum import Enum, IntEnum
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.heartbeat_messages import RememberedState
+from kvstore.cluster.protocol.messages.heartbeats import RememberedState
 
 NO_FLAGS = HealthFlag(0)
 UNVERIFIED_FROM = "unverified_from"

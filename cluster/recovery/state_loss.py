@@ -35,7 +35,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.quarantine import Quarantine
 from kvstore.cluster.recovery.rounds import RecoveryRounds

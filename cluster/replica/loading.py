@@ -13,7 +13,7 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unhealthy
+from kvstore.cluster.protocol.messages.replication import ReplicaRequest, Respond, Unhealthy
 from kvstore.cluster.replica.record_cache import CacheEntry
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once

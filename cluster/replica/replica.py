@@ -16,9 +16,9 @@ import structlog
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.protocol.acceptor import PROMISED_NEXT, Acceptor, AcceptorDecision
 from kvstore.cluster.protocol.disk_full import needs_disk_space
-from kvstore.cluster.protocol.fast_path import is_plain_promise
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.ranges import RangeReply
+from kvstore.cluster.protocol.messages.replication import (
     UNKNOWN_BALLOT,
     Accept,
     Accepted,
@@ -39,7 +39,7 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
 )
 from kvstore.cluster.protocol.prepared import summary_of
-from kvstore.cluster.protocol.range_messages import RangeReply
+from kvstore.cluster.protocol.writes.fast_path import is_plain_promise
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.loading import RecordLoader

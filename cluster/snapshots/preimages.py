@@ -14,8 +14,8 @@ from msgspec import msgpack
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.protocol.messages import PeerReply, Respond, Scan, ScanReply, Unhealthy
-from kvstore.cluster.protocol.snapshot_messages import (
+from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Scan, ScanReply, Unhealthy
+from kvstore.cluster.protocol.messages.snapshots import (
     DropSnapshot,
     PauseCommits,
     ReadSnapshot,

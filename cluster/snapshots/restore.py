@@ -31,7 +31,7 @@ from kvstore.cluster.model.locks.vote import vote_key
 from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest
 from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
-from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, PeerResult
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptedMany, AcceptMany, PeerResult
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore_status import RestoreStatus

@@ -25,9 +25,8 @@ from kvstore.cluster.model.snapshot_bodies import Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.protocol.messages import PeerResult, Unhealthy
-from kvstore.cluster.protocol.reader import shared_ballot
-from kvstore.cluster.protocol.snapshot_messages import (
+from kvstore.cluster.protocol.messages.replication import PeerResult, Unhealthy
+from kvstore.cluster.protocol.messages.snapshots import (
     DropSnapshot,
     PauseCommits,
     ReadSnapshot,
@@ -37,6 +36,7 @@ from kvstore.cluster.protocol.snapshot_messages import (
     SnapshotRangeReply,
     SnapshotRequest,
 )
+from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL, SNAPSHOT_PROTOCOL
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, SNAPSHOT_GONE

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.cluster.link.span_recorder import FORWARD, LONG_WAIT_S, THIS_NODE, RecordedWait, TracedKeys
-from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
+from kvstore.cluster.protocol.messages.traces import DelayCause, TraceSpan
 
 SAME_TICK_S = 0.005
 """In a trace, waits that end this close together may have ended in the same event loop iteration, in any order."""

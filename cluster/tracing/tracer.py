@@ -25,8 +25,8 @@ from kvstore.cluster.link.span_recorder import (
 )
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import Respond
-from kvstore.cluster.protocol.trace_messages import (
+from kvstore.cluster.protocol.messages.replication import Respond
+from kvstore.cluster.protocol.messages.traces import (
     FETCH_SPANS_TIMEOUT_S,
     DelayCause,
     FetchSpans,

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import ReadBackResult
+from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.record import Record
 

@@ -28,7 +28,7 @@ from kvstore.cluster.model.intents import (
 )
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationFailed, OperationResult
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, NoDiskSpace, ReplicasUnavailable, Unknown
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Change,
     ChangeOutcome,
     IsTxnRunning,

@@ -54,7 +54,7 @@ from kvstore.cluster.model.operations import (
     evaluate,
 )
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown
-from kvstore.cluster.protocol.messages import ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.storage.ballot import NONE

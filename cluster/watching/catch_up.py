@@ -7,7 +7,7 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
-from kvstore.cluster.protocol.watch_messages import ChangeLogEntry, ChangeLogPage, ReadChangeLog
+from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ChangeLogPage, ReadChangeLog
 from kvstore.cluster.watching.events import WatchCursor, intersects_all_quorums
 from kvstore.cluster.watching.peer_requests import WatchRequester
 from kvstore.storage.record import is_intent

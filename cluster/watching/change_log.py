@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import ChangePhase
 from kvstore.cluster.model.changes import LOWEST_BALLOT
-from kvstore.cluster.protocol.messages import PeerReply, Unhealthy
-from kvstore.cluster.protocol.watch_messages import ChangeLogEntry, ChangeLogPage, ReadChangeLog
+from kvstore.cluster.protocol.messages.replication import PeerReply, Unhealthy
+from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ChangeLogPage, ReadChangeLog
 from kvstore.cluster.watching.events import rank_of
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
 

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple, Protocol
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.intents import locks_absent_key
-from kvstore.cluster.protocol.watch_messages import ChangeLogEntry
+from kvstore.cluster.protocol.messages.watches import ChangeLogEntry
 from kvstore.storage.record import INTENT_TYPE, Record
 
 EventKind = Literal["put", "delete", "expire"]

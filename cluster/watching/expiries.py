@@ -12,8 +12,8 @@ import heapq
 from collections.abc import Iterable, Sequence
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.messages import PeerReply, Unhealthy
-from kvstore.cluster.protocol.watch_messages import ExpiringKeys, ListExpiringKeys
+from kvstore.cluster.protocol.messages.replication import PeerReply, Unhealthy
+from kvstore.cluster.protocol.messages.watches import ExpiringKeys, ListExpiringKeys
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.watching.events import WatchUnavailable, intersects_all_quorums
 from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, RETRY_DELAY_S, WatchRequester

@@ -13,7 +13,7 @@ from collections import OrderedDict, defaultdict
 
 from msgspec.structs import replace
 
-from kvstore.cluster.protocol.watch_messages import ChangeLogEntry
+from kvstore.cluster.protocol.messages.watches import ChangeLogEntry
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.cluster.watching.events import (
     WatchCursor,

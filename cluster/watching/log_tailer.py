@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 
-from kvstore.cluster.protocol.messages import PeerResult
-from kvstore.cluster.protocol.watch_messages import ChangeLogEntry, ChangeLogPage, ReadChangeLog
+from kvstore.cluster.protocol.messages.replication import PeerResult
+from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ChangeLogPage, ReadChangeLog
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.cluster.watching.events import intersects_all_quorums
 from kvstore.cluster.watching.peer_requests import RETRY_DELAY_S, UNAVAILABLE_AFTER_S, WatchRequester

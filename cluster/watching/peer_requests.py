@@ -10,7 +10,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest
-from kvstore.cluster.protocol.messages import PeerRequest, PeerResult
+from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import TRANSACTION_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import BytePool, in_chunks
 from kvstore.cluster.watching.events import WatchUnavailable

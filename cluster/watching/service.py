@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from kvstore.cluster.protocol.messages import Respond
-from kvstore.cluster.protocol.watch_messages import ChangeLogEntry, ListExpiringKeys, ReadChangeLog
+from kvstore.cluster.protocol.messages.replication import Respond
+from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ListExpiringKeys, ReadChangeLog
 from kvstore.cluster.watching.catch_up import missed_since
 from kvstore.cluster.watching.change_log import ChangeLog
 from kvstore.cluster.watching.events import WatchCursor, WatchEvent, WatchSubscriber, kind_of, purged_tombstone, rank_of

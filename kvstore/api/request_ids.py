@@ -1,6 +1,6 @@
 """Formats and parses request ids, which a client sends in the Idempotency-Key header.
 
-cluster/protocol/retries.py explains how a request id makes a write safe to retry.
+cluster/protocol/writes/retries.py explains how a request id makes a write safe to retry.
 """
 
 from __future__ import annotations

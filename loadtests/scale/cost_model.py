@@ -23,7 +23,7 @@ from kvstore.cluster.membership.topology import (
     encode_topology,
 )
 from kvstore.cluster.model.placement import rebalance_replica_sets, replica_set
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, MemberShare, Transfer
 from kvstore.storage.ballot import BALLOT_MAX, EPOCH_MS
 

@@ -24,12 +24,12 @@ from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.intents import ResolveIntent
-from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import StrongRead
+from kvstore.cluster.protocol.writes import retries
+from kvstore.cluster.protocol.writes.proposer import Proposer
 from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.recovery.state_loss import StateLossDetector

@@ -22,12 +22,12 @@ from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, 
 from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
 from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.messages import Accept, Accepted, NoReply, PeerResult
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted, NoReply, PeerResult
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, prepared_from
-from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Replies
+from kvstore.cluster.protocol.writes.proposer import Proposer
 from kvstore.cluster.rebalancing.topology_register import RegisterValue, TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector

@@ -36,8 +36,8 @@ from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, RETRY_S_MAX, RET
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
     DigestRead,

@@ -28,7 +28,7 @@ from msgspec import structs
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, initial_topology
 from kvstore.cluster.model.intents import TXN_RECORD_TYPE, TxnApplied, intent_of, txn_record_of
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, PeerRequest, UnderEpoch
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, PeerRequest, UnderEpoch
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import partition_of

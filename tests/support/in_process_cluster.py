@@ -36,7 +36,7 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
     DigestRead,

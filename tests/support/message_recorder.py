@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, PeerRequest
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, PeerRequest
 from tests.support.in_process_cluster import Cluster, Rule
 
 RecordedRequests = list[tuple[int, PeerRequest]]

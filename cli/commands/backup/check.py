@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.cli.common.backup_files import backup_errors_as_failures, check_progress, summarize_backup
-from kvstore.cli.common.output import show_fields
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.backups.files import backup_errors_as_failures, check_progress, summarize_backup
+from kvstore.cli.common.terminal.output import show_fields
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.tools.backup.chain import load_chain
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import Backup, BackupError

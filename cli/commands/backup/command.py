@@ -8,10 +8,10 @@ from pathlib import Path
 import click
 
 from kvstore.api.durations import parse_duration
-from kvstore.cli.common.backup_keys import encryption_key_option, load_encryption_key
+from kvstore.cli.common.backups.encryption_keys import encryption_key_option, load_encryption_key
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import NewPath, ParsedType, common_options, option
-from kvstore.cli.common.output import note
+from kvstore.cli.common.terminal.output import note
 
 DEFAULT_KEEP = 7
 """The default number of backups to keep in a directory, which is a week of daily backups."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.output import note, show_fields
+from kvstore.cli.common.terminal.output import note, show_fields
 from kvstore.tools.backup.encryption import create_key_file
 
 

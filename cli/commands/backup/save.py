@@ -10,12 +10,12 @@ from pathlib import Path
 
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
-from kvstore.cli.common.backup_files import backup_errors_as_failures, summarize_backup
-from kvstore.cli.common.cluster_backup import BaseFromOtherCluster, PathForTime, save_snapshot
+from kvstore.cli.common.backups.files import backup_errors_as_failures, summarize_backup
+from kvstore.cli.common.backups.snapshot import BaseFromOtherCluster, PathForTime, save_snapshot
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.output import note, show_fields
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.output import note, show_fields
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup import rotation

@@ -12,9 +12,9 @@ import click
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
-from kvstore.cli.common.output import show_fields, wants_json
-from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
+from kvstore.cli.common.terminal.output import show_fields, wants_json
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.storage.engine import DataDirectoryLocked, DataDirectoryUnusable
 from kvstore.storage.shared_file.schema import is_shared_file as is_embedded
 from kvstore.storage.sqlite.checking.files import HEADER_BYTES, STATE_FILE_NAMES, is_data_directory, read_file

@@ -15,7 +15,7 @@ from kvstore.api.addresses import HostPort, parse_address
 from kvstore.api.paths import PLACEMENT
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.check.diagnosis import Diagnosis
-from kvstore.cli.common.admin_client import AdminClient, DiscoveredNodes, NodeStatus
+from kvstore.cli.common.admin.client import AdminClient, DiscoveredNodes, NodeStatus
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cluster.link.discovery import fetch_identity

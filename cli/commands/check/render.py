@@ -10,7 +10,7 @@ from typing import Any
 from kvstore.cli.commands.check.advice import Advice
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.check.other_replicas import OtherReplicas
-from kvstore.cli.common.output import Row, escape_unprintable, print_table
+from kvstore.cli.common.terminal.output import Row, escape_unprintable, print_table
 from kvstore.storage.sqlite.checking.inspection import FINDINGS_MAX
 
 TABLE_ROWS_MAX = 20

@@ -14,9 +14,9 @@ from kvstore.cli.commands.cluster.render import show_loss, show_plan, show_progr
 from kvstore.cli.commands.cluster.requests import MembershipClient
 from kvstore.cli.commands.cluster.wait import wait_for_change
 from kvstore.cli.common import signals
+from kvstore.cli.common.admin.membership_progress import is_in_progress
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.membership_progress import is_in_progress
-from kvstore.cli.common.output import note
+from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss
 from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
 

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from kvstore.cli.common.membership_progress import describe_change, format_size
-from kvstore.cli.common.output import note, print_table, show_fields, wants_json
+from kvstore.cli.common.admin.membership_progress import describe_change, format_size
+from kvstore.cli.common.terminal.output import note, print_table, show_fields, wants_json
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss, Transfer
 
 _CANNOT_COMMIT = "Cannot commit this plan"

@@ -16,8 +16,8 @@ import msgspec
 
 from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.cli.common.admin_client import AdminClient, NodeFailure, all_failed_error
-from kvstore.cli.common.cluster_overview import ClusterOverview
+from kvstore.cli.common.admin.client import AdminClient, NodeFailure, all_failed_error
+from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, Unavailable

@@ -13,9 +13,9 @@ from contextlib import suppress
 from kvstore.api.paths import PROGRESS
 from kvstore.cli.commands.cluster.requests import MembershipClient
 from kvstore.cli.common import signals
+from kvstore.cli.common.admin.membership_progress import describe_phase, is_in_progress
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.membership_progress import describe_phase, is_in_progress
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 from kvstore.errors import KvstoreError, NotAllowed
 

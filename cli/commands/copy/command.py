@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kvstore.cli.common.backup_keys import encryption_key_option
+from kvstore.cli.common.backups.encryption_keys import encryption_key_option
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import (
     DURATION,
@@ -71,7 +71,7 @@ def copy_command(
     To use a different access token for each side, set KVSTORE_FROM_TOKEN and KVSTORE_TO_TOKEN.
     """
     from kvstore.cli.commands.copy import endpoints, render, run  # noqa: PLC0415 - `--help` starts faster without them
-    from kvstore.cli.common.backup_files import backup_errors_as_failures  # noqa: PLC0415
+    from kvstore.cli.common.backups.files import backup_errors_as_failures  # noqa: PLC0415
 
     if only_checks and (follow or delete):
         raise click.UsageError("--check writes nothing, so it cannot be combined with --follow or --delete")

@@ -16,7 +16,7 @@ from kvstore.api.addresses import as_address_list, backend_kind, parse_file_addr
 from kvstore.backends.credentials import NO_CREDENTIALS, VARIABLES, Credentials
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
-from kvstore.cli.common.backup_keys import load_encryption_key
+from kvstore.cli.common.backups.encryption_keys import load_encryption_key
 from kvstore.client.stores import store_for_address
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import is_backup

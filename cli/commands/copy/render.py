@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.output import note, show_fields, wants_json
+from kvstore.cli.common.terminal.output import note, show_fields, wants_json
 from kvstore.errors import NotAllowed
 from kvstore.tools.copy.report import CopyReport, Differences
 

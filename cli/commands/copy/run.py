@@ -15,11 +15,11 @@ from kvstore.api.connection_problems import CERTIFICATE, connection_problem
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.common import signals
-from kvstore.cli.common.backup_files import check_progress, summarize_backup
-from kvstore.cli.common.cluster_backup import save_snapshot
+from kvstore.cli.common.backups.files import check_progress, summarize_backup
+from kvstore.cli.common.backups.snapshot import save_snapshot
 from kvstore.cli.common.connect import no_response_as_unreachable
 from kvstore.cli.common.errors import CommandFailed, describe_error, exit_code_of
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain
 from kvstore.tools.copy.backup_source import BackupSource, merge, save

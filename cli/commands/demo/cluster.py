@@ -8,8 +8,8 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvstore.cli.common.local_ports import refuse_busy_ports
-from kvstore.cli.common.output import note
+from kvstore.cli.common.admin.local_ports import refuse_busy_ports
+from kvstore.cli.common.terminal.output import note
 from kvstore.tools.local.cluster import Layout, LocalCluster, free_layout, plain_environment
 
 if TYPE_CHECKING:

@@ -9,11 +9,11 @@ import click
 from kvstore.cli.commands.demo import fencing, steps
 from kvstore.cli.commands.demo.cluster import DemoCluster
 from kvstore.cli.commands.demo.narrator import DemoAborted, Narrator
+from kvstore.cli.common.admin.local_ports import base_port_option
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.local_ports import base_port_option
 from kvstore.cli.common.options import option, output_option
-from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
+from kvstore.cli.common.terminal.output import note
 from kvstore.errors import KvstoreError
 from kvstore.tools.local.cluster import ClusterFailed
 

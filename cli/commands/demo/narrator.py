@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import TextIO, TypeVar
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.output import escape_unprintable, json_text
+from kvstore.cli.common.terminal.output import escape_unprintable, json_text
 
 CLAIMS = {
     "cluster": "Three processes form a cluster within seconds",

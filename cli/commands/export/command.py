@@ -17,11 +17,11 @@ from kvstore.cli.commands.export.json_lines import SUFFIXES, export_json_lines
 from kvstore.cli.commands.export.listed_keys import ListedKeys
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, not_on_windows
-from kvstore.cli.common.export_format import StoredValue
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.output import note
-from kvstore.cli.common.progress import ProgressDisplay
-from kvstore.cli.common.transfer import (
+from kvstore.cli.common.terminal.output import note
+from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.cli.common.transfer.export_format import StoredValue
+from kvstore.cli.common.transfer.run import (
     SkippedFile,
     TransferReport,
     run_transfer,

@@ -31,11 +31,11 @@ from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.interruptible_output import InterruptibleOutput
-from kvstore.cli.common.output import show_fields
-from kvstore.cli.common.progress import ProgressDisplay
-from kvstore.cli.common.transfer import run_transfer, stored_value
-from kvstore.cli.common.value_files import refuse_to_overwrite_store
+from kvstore.cli.common.keys.value_files import refuse_to_overwrite_store
+from kvstore.cli.common.terminal.interruptible_output import InterruptibleOutput
+from kvstore.cli.common.terminal.output import show_fields
+from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.cli.common.transfer.run import run_transfer, stored_value
 from kvstore.values import Entry
 
 if TYPE_CHECKING:

@@ -5,9 +5,9 @@ key can escape the directory. Each file is first written under a temporary name 
 renamed. The next export removes any temporary files that a killed export left behind.
 
 A key's file uses the key as its path if possible. Otherwise the file goes into the metadata directory, and the manifest
-records its key (see `cli/common/export_format.py`). Which paths are possible depends on the file system: some ignore
-case, and some normalise Unicode. So a path counts as existing only if exactly that spelling was listed or created here,
-and a new name must not resolve to any existing file. An export never deletes the user's files.
+records its key (see `cli/common/transfer/export_format.py`). Which paths are possible depends on the file system: some
+ignore case, and some normalise Unicode. So a path counts as existing only if exactly that spelling was listed or
+created here, and a new name must not resolve to any existing file. An export never deletes the user's files.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pathlib import Path
 from threading import RLock
 
 from kvstore.cli.common.errors import CommandFailed
-from kvstore.cli.common.export_format import (
+from kvstore.cli.common.transfer.export_format import (
     MANIFEST_NAME,
     MANIFEST_PATH,
     METADATA_DIRECTORY,

@@ -2,5 +2,5 @@
 
 Start reading at `command.py`. For a file, the package `formats` reads the records and `loader.py` writes them. For a
 directory, `source_directory.py` finds the files and their keys. The code that `import` shares with `export` is in
-`cli/common/transfer.py` and `cli/common/export_format.py`.
+`cli/common/transfer/run.py` and `cli/common/transfer/export_format.py`.
 """

@@ -21,11 +21,11 @@ from kvstore.cli.commands.import_.formats.detection import READERS
 from kvstore.cli.commands.import_.single_file import import_single_file
 from kvstore.cli.commands.import_.source_directory import SourceDirectory, SourceFile, read_source_file
 from kvstore.cli.common.errors import ExitCode, describe_error, exit_code_of
-from kvstore.cli.common.export_format import StoredValue
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.output import escape_unprintable
-from kvstore.cli.common.progress import ProgressDisplay
-from kvstore.cli.common.transfer import (
+from kvstore.cli.common.terminal.output import escape_unprintable
+from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.cli.common.transfer.export_format import StoredValue
+from kvstore.cli.common.transfer.run import (
     SkippedFile,
     TransferReport,
     run_transfer,

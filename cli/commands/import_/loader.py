@@ -15,9 +15,9 @@ from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN, VALUE_BYTES
 from kvstore.cli.commands.import_.formats.records import InvalidInput, Position, Record, Records
 from kvstore.cli.commands.import_.formats.text_source import TextSource
 from kvstore.cli.common.errors import ExitCode, exit_code_of
-from kvstore.cli.common.output import escape_unprintable
-from kvstore.cli.common.progress import ProgressDisplay
-from kvstore.cli.common.transfer import without_outcome
+from kvstore.cli.common.terminal.output import escape_unprintable
+from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.cli.common.transfer.run import without_outcome
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown
 from kvstore.values import Put

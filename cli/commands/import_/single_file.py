@@ -13,10 +13,10 @@ from kvstore.cli.commands.import_.formats.text_source import TextSource
 from kvstore.cli.commands.import_.loader import Loader
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.output import escape_unprintable, note, show_fields
-from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
-from kvstore.cli.common.transfer import run_transfer
+from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields
+from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.cli.common.transfer.run import run_transfer
 
 if TYPE_CHECKING:
     from kvstore.client.async_client import AsyncClient

@@ -19,7 +19,8 @@ from pathlib import Path
 
 import msgspec
 
-from kvstore.cli.common.export_format import (
+from kvstore.cli.common.keys.value_files import read_limited
+from kvstore.cli.common.transfer.export_format import (
     MANIFEST_NAME,
     MANIFEST_PATH,
     METADATA_DIRECTORY,
@@ -31,8 +32,7 @@ from kvstore.cli.common.export_format import (
     read_manifest,
     walk_directory,
 )
-from kvstore.cli.common.transfer import SkippedFile
-from kvstore.cli.common.value_files import read_limited
+from kvstore.cli.common.transfer.run import SkippedFile
 from kvstore.errors import TooLarge
 
 

@@ -10,10 +10,10 @@ from msgspec import to_builtins
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.lock_options import lock_store_options, name_argument
+from kvstore.cli.common.locks.options import lock_store_options, name_argument
 from kvstore.cli.common.options import DashArgumentCommand
-from kvstore.cli.common.output import escape_unprintable, show_fields, wants_json
 from kvstore.cli.common.signals import track_change
+from kvstore.cli.common.terminal.output import escape_unprintable, show_fields, wants_json
 from kvstore.errors import OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from kvstore.cli.commands.lock.break_ import break_command
 from kvstore.cli.commands.lock.run import run_command
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.lock_options import (
+from kvstore.cli.common.locks.options import (
     TokenCommand,
     holder_parameters,
     lease_options,
@@ -19,9 +19,9 @@ from kvstore.cli.common.lock_options import (
     name_argument,
     permits_option,
 )
-from kvstore.cli.common.lock_requests import LOCK, acquire_lease, fetch_held_lock, format_seconds, renew_or_release
+from kvstore.cli.common.locks.requests import LOCK, acquire_lease, fetch_held_lock, format_seconds, renew_or_release
 from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options, option
-from kvstore.cli.common.output import show_fields, show_rows
+from kvstore.cli.common.terminal.output import show_fields, show_rows
 
 if TYPE_CHECKING:
     from kvstore.values import Holder, LockInfo

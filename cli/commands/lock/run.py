@@ -18,14 +18,19 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.backends.credentials import VARIABLES
-from kvstore.cli.common.child_process import CannotStart, CommandProcess, intercept_signals, require_command_exists
 from kvstore.cli.common.connect import create_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.lock_options import default_owner, lease_options, name_argument, permits_option
-from kvstore.cli.common.lock_requests import LOCK, lock_held_error
+from kvstore.cli.common.locks.options import default_owner, lease_options, name_argument, permits_option
+from kvstore.cli.common.locks.requests import LOCK, lock_held_error
 from kvstore.cli.common.options import DashArgumentCommand, env_variable_for, option, store_options
-from kvstore.cli.common.output import escape_unprintable, note
+from kvstore.cli.common.processes.child_process import (
+    CannotStart,
+    CommandProcess,
+    intercept_signals,
+    require_command_exists,
+)
+from kvstore.cli.common.terminal.output import escape_unprintable, note
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.cli.common.backup_keys import encryption_key_option, load_encryption_key
+from kvstore.cli.common.backups.encryption_keys import encryption_key_option, load_encryption_key
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
-from kvstore.cli.common.backup_files import backup_errors_as_failures, check_progress, summarize_backup
+from kvstore.cli.common.backups.files import backup_errors_as_failures, check_progress, summarize_backup
 from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.output import note, show_fields
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.output import note, show_fields
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_entries, load_chain

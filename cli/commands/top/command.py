@@ -13,7 +13,7 @@ from kvstore.cli.commands.top.source import StatsSource
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, connection_options, option, output_option
-from kvstore.cli.common.output import show_fields
+from kvstore.cli.common.terminal.output import show_fields
 
 INTERVAL_S_MIN = 0.1
 """The shortest refresh interval. Each refresh causes a request to every member."""

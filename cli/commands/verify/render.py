@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.output import escape_unprintable, note
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.output import escape_unprintable, note
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.tools.verify.checkers.registers import SearchBudget
 from kvstore.tools.verify.describe import COLUMNS, table_rows
 from kvstore.tools.verify.explain.timeline import render_timeline as page_of
@@ -137,7 +137,7 @@ def _text_lines(result: CheckResult) -> list[str]:
 
 def _finding_lines(finding: Finding) -> Iterator[str]:
     """Yield the text output for one consistency violation: its message, and a table of the operations involved."""
-    from kvstore.cli.common.table import table_lines  # noqa: PLC0415 - `verify --help` and most verdicts need no table
+    from kvstore.cli.common.terminal.table import table_lines  # noqa: PLC0415 - `verify --help` and most verdicts need no table
 
     yield f"{finding.check}, {finding.key!r}: {finding.message}"
     if finding.operations:

@@ -20,12 +20,12 @@ from kvstore.backends.cluster.encoding.operation_bodies import transaction_of
 from kvstore.backends.cluster.nodes import GET_JSON_TIMEOUT_S, Nodes
 from kvstore.backends.store import CallOptions
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
-from kvstore.cli.common.admin_client import AdminClient, all_failed_error
+from kvstore.cli.common.admin.client import AdminClient, all_failed_error
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.output import note, print_table
-from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.store_probe import probe_members
+from kvstore.cli.common.terminal.output import note, print_table
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.server.auth.permissions import Permission, PermissionGrant, PermissionSet

@@ -20,7 +20,7 @@ from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, ReplicasUnavailable, VersionMissing
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
-from kvstore.cluster.protocol.messages import Prepare, ReadRecord, RecordReply, Refused
+from kvstore.cluster.protocol.messages.replication import Prepare, ReadRecord, RecordReply, Refused
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 
 REPLICA_TIMEOUT_S = 0.25

@@ -15,7 +15,7 @@ import asyncio
 from typing import Protocol
 
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, HasDeadline, ProtocolContext
-from kvstore.cluster.protocol.messages import DigestRead, DigestReply, PeerResult
+from kvstore.cluster.protocol.messages.replication import DigestRead, DigestReply, PeerResult
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record

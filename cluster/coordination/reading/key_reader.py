@@ -28,7 +28,7 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     TimedOut,
 )
-from kvstore.cluster.protocol.messages import ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime import tasks

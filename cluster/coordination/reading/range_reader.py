@@ -27,8 +27,8 @@ from kvstore.cluster.coordination.reading.range_comparison import (
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
-from kvstore.cluster.protocol.messages import NoReply, PeerRequest, PeerResult, Scan, ScanReply
-from kvstore.cluster.protocol.range_messages import RangeReply, ReadRange
+from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult, Scan, ScanReply
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery, block_of

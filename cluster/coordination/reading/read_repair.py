@@ -13,7 +13,14 @@ from collections.abc import Callable, Mapping
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
-from kvstore.cluster.protocol.messages import Accept, ChangeOutcome, PeerResult, ReadRecord, RecordReply, Refused
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    ChangeOutcome,
+    PeerResult,
+    ReadRecord,
+    RecordReply,
+    Refused,
+)
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 

@@ -14,7 +14,14 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.intents import visible_record
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
-from kvstore.cluster.protocol.messages import PeerResult, ReadRecord, RecordReply, Scan, ScanReply, Unhealthy
+from kvstore.cluster.protocol.messages.replication import (
+    PeerResult,
+    ReadRecord,
+    RecordReply,
+    Scan,
+    ScanReply,
+    Unhealthy,
+)
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
 

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from kvstore.cluster.model.changes import Compute
-from kvstore.cluster.protocol.messages import Change
+from kvstore.cluster.protocol.messages.replication import Change
 from kvstore.cluster.runtime.tasks import call_safely
 
 OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]

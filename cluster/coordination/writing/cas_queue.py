@@ -30,8 +30,8 @@ from kvstore.cluster.model.changes import Compute, PutChange
 from kvstore.cluster.model.intents import WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import ConditionKind, Conflict, NodeOverloaded, WriteOk
-from kvstore.cluster.protocol.messages import Change, ChangeOutcome
-from kvstore.cluster.protocol.retries import request_id_of
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome
+from kvstore.cluster.protocol.writes.retries import request_id_of
 from kvstore.storage.ballot import NONE
 
 GRACE_PERIOD_S = 0.1

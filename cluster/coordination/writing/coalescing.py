@@ -32,9 +32,9 @@ from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.model.changes import READ_BACK, PutChange, is_plain_put
 from kvstore.cluster.model.operations import AtomicOperation, is_touch_only
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk
-from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.messages import ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.prepared import PreparedBallot
+from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.runtime.ballot_clock import ballot_below
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent

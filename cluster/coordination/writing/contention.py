@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.protocol.messages import Accept, NoReply, PeerResult
+from kvstore.cluster.protocol.messages.replication import Accept, NoReply, PeerResult
 from kvstore.storage.ballot import NONE, node_id_of
 from kvstore.storage.record import ReplicaState
 

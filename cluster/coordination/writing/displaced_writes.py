@@ -18,7 +18,7 @@ from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
-from kvstore.cluster.protocol.messages import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record

@@ -11,9 +11,9 @@ from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts, has_recent_requests
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import READ_BACK, Compute, Merge, ReadBack, is_plain_put, is_unconditional_put
-from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.messages import Change
+from kvstore.cluster.protocol.messages.replication import Change
 from kvstore.cluster.protocol.prepared import PreparedBallots
+from kvstore.cluster.protocol.writes import retries
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import ReplicaState

@@ -28,7 +28,7 @@ from kvstore.cluster.model.intents import blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Change,
     ChangeOutcome,
     Forward,
@@ -40,7 +40,7 @@ from kvstore.cluster.protocol.messages import (
     Respond,
     Unhealthy,
 )
-from kvstore.cluster.protocol.retries import request_id_of
+from kvstore.cluster.protocol.writes.retries import request_id_of
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.keyspace import slices_of

@@ -9,10 +9,10 @@ from kvstore.cluster.model.changes import Compute, ComputeResult, Merge, PutChan
 from kvstore.cluster.model.intents import WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import Conflict, Unknown, WriteOk
-from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.extra_replication import ExtraReplication
-from kvstore.cluster.protocol.messages import Change, ChangeOutcome, ReadBackResult
-from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.writes import retries
+from kvstore.cluster.protocol.writes.extra_replication import ExtraReplication
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 

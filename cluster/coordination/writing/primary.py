@@ -13,7 +13,7 @@ Writes that start in the same event loop iteration share their messages (see rou
         other writers may exist ........................ a prepare round, then an accept round
         the key has recent request ids ................. a prepare round that compares replicas, then an accept round
     no ballot is prepared, and the key is in memory .... a prepare round that compares replicas, then an accept round
-    any other change, or a round that failed ........... a full Paxos run for that key (protocol/proposer.py)
+    any other change, or a round that failed ........... a full Paxos run for that key (protocol/writes/proposer.py)
 
 A plain put does not depend on the current value, so it needs no prepare to read that value. But a rejected accept has
 an unknown outcome, whereas a rejected prepare has changed nothing. So the primary prepares first under contention.
@@ -50,11 +50,11 @@ from kvstore.cluster.model.changes import READ_BACK, Compute, ComputeResult, Put
 from kvstore.cluster.model.intents import ResolveIntent, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
-from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.fast_path import accept_after_promises, fast_path_accept
-from kvstore.cluster.protocol.messages import Accept, Change, ChangeOutcome, Prepare, PrepareMany
+from kvstore.cluster.protocol.messages.replication import Accept, Change, ChangeOutcome, Prepare, PrepareMany
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
-from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
+from kvstore.cluster.protocol.writes import retries
+from kvstore.cluster.protocol.writes.fast_path import accept_after_promises, fast_path_accept
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record

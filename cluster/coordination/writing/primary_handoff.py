@@ -21,8 +21,8 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute
-from kvstore.cluster.protocol.messages import Respond
-from kvstore.cluster.protocol.rebalancing_messages import PrimaryHandoffRequest, RebalancingAck
+from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, RebalancingAck
+from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.storage.keyspace import partition_of
 

@@ -6,8 +6,8 @@ replicas share all four.
 
 The protocol rules are the same as for a single write. Each key has its own ballot, and each replica decides each key
 separately (protocol/acceptor.py). A replica's reply lists the keys that it did not grant. If a key cannot reach a
-quorum, it falls back to its own protocol run (protocol/proposer.py or protocol/weak_write.py), so a round never has to
-work out what went wrong.
+quorum, it falls back to its own protocol run (protocol/writes/proposer.py or protocol/writes/weak_write.py), so a round
+never has to work out what went wrong.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.membership.topology import ReplicaQuorum, Topology
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptedMany,
     AcceptMany,

@@ -19,10 +19,17 @@ from kvstore.cluster.coordination.writing.unprepared import may_have_recent_requ
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk
-from kvstore.cluster.protocol.fast_path import accept_after_promises
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, ChangeOutcome, PeerResult, PrepareMany, PromisedMany
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    AcceptMany,
+    ChangeOutcome,
+    PeerResult,
+    PrepareMany,
+    PromisedMany,
+)
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, RecordSummary, prepared_from
-from kvstore.cluster.protocol.proposer import Chosen
+from kvstore.cluster.protocol.writes.fast_path import accept_after_promises
+from kvstore.cluster.protocol.writes.proposer import Chosen
 from kvstore.cluster.runtime.tasks import call_safely
 
 

@@ -23,7 +23,7 @@ from collections import deque
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange, is_unconditional_put
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, RecordSummary
-from kvstore.cluster.protocol.retries import UNPREPARED_RETENTION_MS
+from kvstore.cluster.protocol.writes.retries import UNPREPARED_RETENTION_MS
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import ReplicaState

@@ -30,8 +30,8 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, PeerResult
-from kvstore.cluster.protocol.weak_write import (
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, PeerResult
+from kvstore.cluster.protocol.writes.weak_write import (
     RestartAbove,
     WeakWrite,
     WriteAcknowledged,

@@ -26,8 +26,7 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.messages import PeerReply, PeerResult, Respond, Unhealthy
-from kvstore.cluster.protocol.repair_messages import (
+from kvstore.cluster.protocol.messages.repair import (
     CompareEntries,
     CompareLeaves,
     CompareRoots,
@@ -35,6 +34,7 @@ from kvstore.cluster.protocol.repair_messages import (
     LeavesCompared,
     RootsCompared,
 )
+from kvstore.cluster.protocol.messages.replication import PeerReply, PeerResult, Respond, Unhealthy
 from kvstore.cluster.repair.anti_entropy.differences import (
     RUN_LEAVES,
     Difference,

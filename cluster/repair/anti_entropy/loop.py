@@ -15,8 +15,8 @@ from contextlib import AsyncExitStack
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.messages import Respond, Unhealthy
-from kvstore.cluster.protocol.repair_messages import PartitionRepaired, RepairPartition
+from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
+from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 from kvstore.cluster.repair.anti_entropy.comparison import ComparisonResult, OnHigherWatermark, ReplicaComparer
 from kvstore.cluster.repair.anti_entropy.peer_session import CompareRequest, PeerSession
 from kvstore.cluster.repair.anti_entropy.reconciler import REPAIR_DELAY_S, Reconciler

@@ -6,8 +6,15 @@ import msgspec
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import send_request
-from kvstore.cluster.protocol.messages import Accept, NoReply, PeerRequest, PeerResult, ReadRecord, RecordReply
-from kvstore.cluster.protocol.repair_messages import CompareEntries, CompareLeaves, CompareRoots
+from kvstore.cluster.protocol.messages.repair import CompareEntries, CompareLeaves, CompareRoots
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    NoReply,
+    PeerRequest,
+    PeerResult,
+    ReadRecord,
+    RecordReply,
+)
 from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
 
 REPLY_TIMEOUT_S = 10.0

@@ -17,7 +17,7 @@ from enum import Enum, auto
 
 from kvstore.cluster.coordination.reading.read_repair import clear_promise
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
     ChangeOutcome,

@@ -14,8 +14,8 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import PeerRequest, PeerResult, Unhealthy
-from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
+from kvstore.cluster.protocol.messages.repair import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
+from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult, Unhealthy
 from kvstore.cluster.repair.anti_entropy.comparison import ReplicaComparer
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
 from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters

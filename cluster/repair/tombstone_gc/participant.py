@@ -8,8 +8,8 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.monitors.disk import SpaceReclaimer
-from kvstore.cluster.protocol.messages import PeerReply, Respond, Unhealthy
-from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
+from kvstore.cluster.protocol.messages.repair import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
+from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Unhealthy
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import StorageError
 

@@ -19,7 +19,7 @@ from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.register import Register
 from kvstore.cluster.model.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
-from kvstore.cluster.protocol.repair_messages import PartitionRepaired
+from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.snapshots.restore import BackupRestorer

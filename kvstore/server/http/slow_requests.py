@@ -25,7 +25,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
-from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
+from kvstore.cluster.protocol.messages.traces import DelayCause, TraceSpan
 from kvstore.cluster.tracing.attribution import shift_span, slowest_node, time_shares
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.errors import KvstoreError

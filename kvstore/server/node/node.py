@@ -23,8 +23,8 @@ from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import PeerRequest, Respond, Unhealthy
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.replication import PeerRequest, Respond, Unhealthy
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
 from kvstore.cluster.runtime.tasks import Tasks, poll_until

@@ -18,7 +18,7 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.node import ClusterNode, version_of
-from kvstore.cluster.protocol.repair_messages import PartitionRepaired
+from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.snapshots.errors import TooFewReplicas

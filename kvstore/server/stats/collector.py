@@ -9,8 +9,8 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Member
 from kvstore.cluster.model.stats import StatsSample
-from kvstore.cluster.protocol.messages import NoReply, PeerResult
-from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerResult
+from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.server.stats.slow_node import find_slow_members
 

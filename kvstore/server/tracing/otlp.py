@@ -21,7 +21,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from kvstore.cluster.protocol.trace_messages import TraceSpan
+from kvstore.cluster.protocol.messages.traces import TraceSpan
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.server.metrics import VERSION
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
+from kvstore.cluster.protocol.messages.traces import DelayCause, TraceSpan
 from kvstore.cluster.tracing.attribution import TimeShare
 
 HEADER = "KV-Trace"

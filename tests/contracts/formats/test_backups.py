@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
-from kvstore.cluster.protocol.snapshot_messages import (
+from kvstore.cluster.protocol.messages.snapshots import (
     DropSnapshot,
     PauseCommits,
     ReadSnapshot,

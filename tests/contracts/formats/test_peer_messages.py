@@ -7,9 +7,9 @@ import msgspec
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.link.handshake import HandshakeRejected, Proof, decode_handshake
 from kvstore.cluster.model.changes import READ_BACK
-from kvstore.cluster.protocol import rebalancing_messages as rebalancing
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages import rebalancing
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
+from kvstore.cluster.protocol.messages.replication import (
     Forward,
     Prepare,
     PrepareMany,

@@ -1,10 +1,10 @@
 """Pinned messages and digests of peer protocol 11. Rolling upgrades need later releases to read them."""
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
-from kvstore.cluster.protocol import rebalancing_messages as rebalancing
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
-from kvstore.cluster.protocol.range_messages import RangeReply, ReadRange
-from kvstore.cluster.protocol.snapshot_messages import ReadSnapshotRange, SnapshotRangeReply
+from kvstore.cluster.protocol.messages import rebalancing
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
+from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
+from kvstore.cluster.protocol.messages.snapshots import ReadSnapshotRange, SnapshotRangeReply
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, digest_of
 from kvstore.storage.record import Record

@@ -9,7 +9,7 @@ from kvstore.api import request_ids
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult, SetAction
 from kvstore.cluster.model.requests import Unknown
-from kvstore.cluster.protocol.retries import logged_outcome
+from kvstore.cluster.protocol.writes.retries import logged_outcome
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog

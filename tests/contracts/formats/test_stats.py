@@ -6,7 +6,7 @@ import msgspec
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficInterval, TrafficStats
-from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
+from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 
 TOTAL = TrafficStats("all", "", count=1, per_s=2, errors=3, p50_ms=4, p99_ms=None)
 SAMPLE = StatsSample(

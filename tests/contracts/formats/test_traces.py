@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
-from kvstore.cluster.protocol.trace_messages import DelayCause, FetchSpans, FetchSpansReply, TraceSpan
+from kvstore.cluster.protocol.messages.traces import DelayCause, FetchSpans, FetchSpansReply, TraceSpan
 
 REQUESTS = RequestFrame(
     7, 8, 9, [(1, FetchSpans("n1", 2, b"k", as_primary=True, replied_s=3.0, took_s=4.0, budget_s=5.0))]

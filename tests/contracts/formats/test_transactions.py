@@ -15,8 +15,8 @@ from kvstore.client.sync.client import Client
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model import intents, operations
 from kvstore.cluster.model.requests import FencingToken
-from kvstore.cluster.protocol import watch_messages as watch
-from kvstore.cluster.protocol.messages import Forward, ForwardReply, IsTxnRunning, TxnRunningReply
+from kvstore.cluster.protocol.messages import watches as watch
+from kvstore.cluster.protocol.messages.replication import Forward, ForwardReply, IsTxnRunning, TxnRunningReply
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY
 from kvstore.storage.ballot import unix_ms_of

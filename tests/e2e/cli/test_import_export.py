@@ -18,7 +18,7 @@ import pytest
 
 from kvstore import Put, connect
 from kvstore.cli.commands.export.target_directory import TargetDirectory
-from kvstore.cli.common.export_format import MANIFEST_PATH
+from kvstore.cli.common.transfer.export_format import MANIFEST_PATH
 from tests.e2e.cli.directories import contents
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until

@@ -16,7 +16,7 @@ from uuid import uuid4
 
 import pytest
 
-from kvstore.cli.common.process_trees import descendants
+from kvstore.cli.common.processes.process_trees import descendants
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, clean_environment, is_running, kvstore_command, wait_until
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.tools.verify.formats import read_history
 from kvstore.tools.verify.judge import judge
 from kvstore.tools.verify.plan import RunPlan

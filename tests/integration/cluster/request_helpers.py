@@ -9,7 +9,7 @@ from typing import TypeVar
 from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext
 from kvstore.cluster.model.locks.state import LockState, encode, lock_key
 from kvstore.cluster.model.requests import NodeOverloaded, WriteOk, WriteOutcome
-from kvstore.cluster.protocol.messages import Change, ChangeOutcome
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome
 from tests.support.in_process_cluster import MANY_KEYS, Cluster
 
 Result = TypeVar("Result")

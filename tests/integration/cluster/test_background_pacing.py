@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.protocol.messages import DigestRead
+from kvstore.cluster.protocol.messages.replication import DigestRead
 from kvstore.cluster.rebalancing import throttle
 from kvstore.cluster.recovery import scrubber
 from tests.support.in_process_cluster import Cluster, form_cluster

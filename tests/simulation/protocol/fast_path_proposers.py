@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack, is_plain_put
-from kvstore.cluster.protocol.fast_path import accept_after_promises, fast_path_accept, is_plain_promise
-from kvstore.cluster.protocol.messages import Accept, Accepted, Change, NoReply, PeerResult, Prepare
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted, Change, NoReply, PeerResult, Prepare
 from kvstore.cluster.protocol.prepared import PreparedBallot, RecordSummary, prepared_from, summary_of
-from kvstore.cluster.protocol.proposer import Chosen, Proposer, Steps
 from kvstore.cluster.protocol.steps import SendRequest
+from kvstore.cluster.protocol.writes.fast_path import accept_after_promises, fast_path_accept, is_plain_promise
+from kvstore.cluster.protocol.writes.proposer import Chosen, Proposer, Steps
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 
 

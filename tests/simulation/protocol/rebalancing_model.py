@@ -27,13 +27,21 @@ from kvstore.cluster.model.changes import FORCED_READ_BACK, PutChange, is_plain_
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.fast_path import accept_after_promises
-from kvstore.cluster.protocol.messages import Accept, Change, Prepare, ReadRecord, RecordReply, Refused, WrongEpoch
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    Change,
+    Prepare,
+    ReadRecord,
+    RecordReply,
+    Refused,
+    WrongEpoch,
+)
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer
 from kvstore.cluster.protocol.quorum import Quorum, VoteCounter, VoteResult, quorum_of
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
+from kvstore.cluster.protocol.writes.fast_path import accept_after_promises
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizability import RegisterCall, is_linearizable

@@ -34,7 +34,7 @@ from kvstore.cluster.model.requests import (
     WriteOk,
 )
 from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
     Change,
@@ -48,11 +48,11 @@ from kvstore.cluster.protocol.messages import (
     Refused,
 )
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.protocol.quorum import Quorum, VoteResult
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest
-from kvstore.cluster.protocol.weak_write import WeakWrite, WriteAcknowledged
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
+from kvstore.cluster.protocol.writes.weak_write import WeakWrite, WriteAcknowledged
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.storage.ballot import NODE_ID_BITS, NONE

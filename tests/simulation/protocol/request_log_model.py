@@ -22,13 +22,13 @@ from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.model.changes import PutChange, is_unconditional_put
 from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationResult, SetAction
 from kvstore.cluster.model.requests import Condition, ConditionKind, WriteOk
-from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.fast_path import accept_after_promises, fast_path_accept
-from kvstore.cluster.protocol.messages import Accept, NoReply, Prepare, ReadRecord, RecordReply
+from kvstore.cluster.protocol.messages.replication import Accept, NoReply, Prepare, ReadRecord, RecordReply
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Proposer, Uncertain
 from kvstore.cluster.protocol.steps import Backoff
+from kvstore.cluster.protocol.writes import retries
+from kvstore.cluster.protocol.writes.fast_path import accept_after_promises, fast_path_accept
+from kvstore.cluster.protocol.writes.proposer import Proposer, Uncertain
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import EPOCH_MS, NONE, unix_ms_of
 from kvstore.storage.record import ReplicaState

@@ -15,11 +15,18 @@ import msgspec
 
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.messages import ChangeOutcome, PeerRequest, PeerResult, ReadRecord, RecordReply, Unhealthy
+from kvstore.cluster.protocol.messages.repair import Inventory, InventoryReply, PromiseRaised, RaisePromise
+from kvstore.cluster.protocol.messages.replication import (
+    ChangeOutcome,
+    PeerRequest,
+    PeerResult,
+    ReadRecord,
+    RecordReply,
+    Unhealthy,
+)
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import ChangeRejected
-from kvstore.cluster.protocol.repair_messages import Inventory, InventoryReply, PromiseRaised, RaisePromise
 from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected
 from kvstore.cluster.recovery.plan import RecordIdentity, plan_recovery, record_identities
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.engine import RowSummary

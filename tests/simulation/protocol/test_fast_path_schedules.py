@@ -8,9 +8,9 @@ import pytest
 
 from kvstore.cluster.model.changes import Compute, PutChange
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import Accept, Change
+from kvstore.cluster.protocol.messages.replication import Accept, Change
 from kvstore.cluster.protocol.prepared import PreparedBallot, RecordSummary
-from kvstore.cluster.protocol.proposer import Proposer, Steps
+from kvstore.cluster.protocol.writes.proposer import Proposer, Steps
 from kvstore.storage.record import Record
 from tests.simulation.protocol.fast_path_proposers import (
     FastPathProposer,

@@ -12,12 +12,12 @@ import pytest
 
 from kvstore.cluster.model.changes import PutChange, ReadBack
 from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
-from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
-from kvstore.cluster.protocol.proposer import ChangeRejected, Proposer
 from kvstore.cluster.protocol.reader import Agreed, StrongRead, newest
 from kvstore.cluster.protocol.steps import Replies
-from kvstore.cluster.protocol.weak_write import WeakWrite
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Proposer
+from kvstore.cluster.protocol.writes.weak_write import WeakWrite
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.register_model import MAJORITY, Rules, ScheduleOptions

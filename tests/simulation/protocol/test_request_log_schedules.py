@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
-from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.proposer import Proposer
+from kvstore.cluster.protocol.writes import retries
+from kvstore.cluster.protocol.writes.proposer import Proposer
 from kvstore.storage import record
 from kvstore.storage.ballot import NONE
 from kvstore.storage.request_log import RequestLog, inherit_requests

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.protocol.messages import PeerResult
-from kvstore.cluster.protocol.weak_write import WeakWrite
+from kvstore.cluster.protocol.messages.replication import PeerResult
+from kvstore.cluster.protocol.writes.weak_write import WeakWrite
 from tests.simulation.protocol.register_model import Rules, ScheduleOptions
 from tests.simulation.protocol.wrong_clock_model import OPTIONS, WrongClockModel, is_correct
 

@@ -20,7 +20,7 @@ from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.intents import AllowExpiry, TransactionStep, TxnAttempt, intent_of
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, GetAction
 from kvstore.cluster.model.requests import Unknown
-from kvstore.cluster.protocol.messages import ReadBackResult
+from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.cluster.transactions.write_batcher import BatchTransaction, PendingTransaction

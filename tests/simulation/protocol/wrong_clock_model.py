@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any
 
-from kvstore.cluster.protocol.weak_write import RestartAbove, WriteAcknowledged
+from kvstore.cluster.protocol.writes.weak_write import RestartAbove, WriteAcknowledged
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record
 from tests.simulation.protocol.linearizability import is_linearizable

@@ -42,7 +42,7 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     Unknown,
 )
-from kvstore.cluster.protocol.retries import RETENTION_MS
+from kvstore.cluster.protocol.writes.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import (
     NotYetSupported,
     TransactionOutcome,

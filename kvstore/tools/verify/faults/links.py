@@ -27,8 +27,8 @@ import msgspec
 from kvstore.api.addresses import HostPort
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, decode_handshake
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import Accept, Prepare, ReadRecord
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.replication import Accept, Prepare, ReadRecord
 
 HANDSHAKE_FRAMES = 2
 """The number of handshake frames in each direction of a connection. They are never duplicated or reordered."""

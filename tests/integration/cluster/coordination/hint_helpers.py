@@ -9,7 +9,8 @@ import asyncio
 
 from kvstore.cluster.coordination.hints import INTERVAL_S
 from kvstore.cluster.model.requests import WriteOk, WriteOutcome
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.repair import CompareRoots, Inventory, RepairPartition
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     PeerRequest,
     PeerResult,
@@ -17,7 +18,6 @@ from kvstore.cluster.protocol.messages import (
     Respond,
     Unhealthy,
 )
-from kvstore.cluster.protocol.repair_messages import CompareRoots, Inventory, RepairPartition
 from kvstore.cluster.runtime.ballot_clock import BALLOT_MS_SHIFT
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Delivery, Node, form_cluster

@@ -23,7 +23,14 @@ from kvstore.cluster.model.requests import (
     WriteOk,
     WriteRequest,
 )
-from kvstore.cluster.protocol.messages import Accept, Forward, ForwardReply, ReadBackResult, ReadRecord, RecordReply
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    Forward,
+    ForwardReply,
+    ReadBackResult,
+    ReadRecord,
+    RecordReply,
+)
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until

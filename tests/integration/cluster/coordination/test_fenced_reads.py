@@ -19,7 +19,7 @@ from kvstore.cluster.model.requests import (
     TimedOut,
     WriteOk,
 )
-from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, ReadRecord
+from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare, ReadRecord
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until

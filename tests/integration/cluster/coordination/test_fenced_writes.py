@@ -29,7 +29,7 @@ from kvstore.cluster.model.requests import (
     WriteOutcome,
     WriteRequest,
 )
-from kvstore.cluster.protocol.messages import Accept, Prepare, ReadRecord
+from kvstore.cluster.protocol.messages.replication import Accept, Prepare, ReadRecord
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptRow

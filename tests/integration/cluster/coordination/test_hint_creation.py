@@ -11,7 +11,7 @@ from kvstore.cluster.coordination.writing.weak_writes import HINT_AFTER_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
 )
 from kvstore.storage.record import Record

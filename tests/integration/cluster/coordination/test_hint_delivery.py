@@ -10,7 +10,7 @@ from kvstore.cluster.coordination import hints as hints_module
 from kvstore.cluster.coordination.hints import IN_FLIGHT, RATE_PER_S, REPLY_TIMEOUT_S, stored_size
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Prepare,
     Promised,

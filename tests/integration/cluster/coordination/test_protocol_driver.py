@@ -15,7 +15,7 @@ from kvstore.cluster.coordination.driver import (
     HasDeadline,
     ProtocolDriver,
 )
-from kvstore.cluster.protocol.messages import Prepare, ReadRecord, RecordReply
+from kvstore.cluster.protocol.messages.replication import Prepare, ReadRecord, RecordReply
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest, Step
 from tests.support.in_process_cluster import DEADLINE_SLACK_S, Cluster, Delivery, form_cluster
 from tests.support.virtual_time import VirtualClock

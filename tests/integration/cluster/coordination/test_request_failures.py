@@ -26,7 +26,7 @@ from kvstore.cluster.model.requests import (
     WriteOk,
     WriteRequest,
 )
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, Prepare, PrepareMany
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, DigestRead, Prepare, PrepareMany
 from kvstore.storage.ballot import NONE, ballot_of
 from tests.integration.cluster.request_helpers import keys_with_same_replicas
 from tests.support.in_process_cluster import (

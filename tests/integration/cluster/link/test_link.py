@@ -41,8 +41,8 @@ from kvstore.cluster.link.local_node import LocalNode, OnRequest
 from kvstore.cluster.link.outgoing import PeerDialler
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.changes import Merge, PutChange
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
     Forward,

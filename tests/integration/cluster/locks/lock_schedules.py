@@ -11,7 +11,7 @@ from collections import defaultdict
 from random import Random
 
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockNotHeld
-from kvstore.cluster.protocol.lock_messages import (
+from kvstore.cluster.protocol.messages.locks import (
     CollectWaiters,
     LockAcquire,
     LockConfirm,
@@ -19,7 +19,7 @@ from kvstore.cluster.protocol.lock_messages import (
     LockStep,
     RegisterWaiters,
 )
-from kvstore.cluster.protocol.messages import Accept, Prepare
+from kvstore.cluster.protocol.messages.replication import Accept, Prepare
 from tests.integration.cluster.lock_clients import LockClient
 from tests.support.in_process_cluster import Delivery, form_cluster, until
 

@@ -24,7 +24,7 @@ from kvstore.cluster.model.locks.state import (
 )
 from kvstore.cluster.model.locks.vote import Proposal, VoteOutcome
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown
-from kvstore.cluster.protocol.lock_messages import LockAcquire, LockConfirm, LockOffer, LockStep, RegisterWaiters
+from kvstore.cluster.protocol.messages.locks import LockAcquire, LockConfirm, LockOffer, LockStep, RegisterWaiters
 from tests.integration.cluster.lock_clients import Connection, LockClient, lock_managed_by
 from tests.integration.cluster.locks.lock_schedules import Violation, run_schedule
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, Delivery, form_cluster, until

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from kvstore.cluster.model.locks.outcomes import LockGranted
 from kvstore.cluster.model.requests import Unknown
-from kvstore.cluster.protocol.lock_messages import LockStep
-from kvstore.cluster.protocol.messages import Prepare, ReadRecord
+from kvstore.cluster.protocol.messages.locks import LockStep
+from kvstore.cluster.protocol.messages.replication import Prepare, ReadRecord
 from tests.integration.cluster.lock_clients import LockClient, lock_managed_by
 from tests.support.in_process_cluster import Delivery, form_cluster
 

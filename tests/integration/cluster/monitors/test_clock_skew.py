@@ -17,8 +17,8 @@ from kvstore.cluster.model.requests import (
     WriteOk,
 )
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
     Forward,

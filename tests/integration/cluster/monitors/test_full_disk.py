@@ -23,8 +23,8 @@ from kvstore.cluster.model.requests import (
     WriteOk,
 )
 from kvstore.cluster.monitors.disk import INTERVAL_S, RESERVE_BYTES, RESUME_FACTOR
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Prepare,
     ReadRecord,

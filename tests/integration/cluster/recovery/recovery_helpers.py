@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
 )
 from kvstore.storage.ballot import NONE

@@ -9,8 +9,9 @@ import pytest
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListOk, ReadOk, WriteOk
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.repair import Inventory, PromiseRaised, RaisePromise
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Prepare,
     Promised,
@@ -20,7 +21,6 @@ from kvstore.cluster.protocol.messages import (
     Scan,
     Unhealthy,
 )
-from kvstore.cluster.protocol.repair_messages import Inventory, PromiseRaised, RaisePromise
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import CorruptRow, DataDirectoryCorrupt, ScrubPage
 from kvstore.storage.record import Record

@@ -10,7 +10,8 @@ import pytest
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.repair import Inventory, RaisePromise
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
     Prepare,
@@ -19,7 +20,6 @@ from kvstore.cluster.protocol.messages import (
     Refused,
     Unhealthy,
 )
-from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise
 from kvstore.cluster.rebalancing.partition_source import PartitionSource
 from kvstore.cluster.recovery import partition_recovery
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery

@@ -11,8 +11,8 @@ from kvstore.cluster.membership.peer_history import PEERS, PERSIST_AFTER_COMMITS
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
-from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
-from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, ReadRecord, Unhealthy
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
+from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare, ReadRecord, Unhealthy
 from kvstore.cluster.recovery.startup_check import (
     RECOVERY,
     UNVERIFIED_FROM,

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from kvstore.cluster.protocol.messages import (
-    Accept,
-    PeerRequest,
-)
-from kvstore.cluster.protocol.repair_messages import (
+from kvstore.cluster.protocol.messages.repair import (
     CompareEntries,
     CompareLeaves,
     CompareRoots,
+)
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    PeerRequest,
 )
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record

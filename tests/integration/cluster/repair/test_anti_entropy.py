@@ -14,7 +14,13 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.repair import (
+    CompareEntries,
+    CompareLeaves,
+    CompareRoots,
+    RepairPartition,
+)
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
     Forward,
@@ -23,12 +29,6 @@ from kvstore.cluster.protocol.messages import (
     Prepare,
     ReadRecord,
     Unhealthy,
-)
-from kvstore.cluster.protocol.repair_messages import (
-    CompareEntries,
-    CompareLeaves,
-    CompareRoots,
-    RepairPartition,
 )
 from kvstore.cluster.repair.anti_entropy import comparison, loop, reconciler
 from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest

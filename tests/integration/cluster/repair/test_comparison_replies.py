@@ -6,12 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.protocol.messages import (
-    Accept,
-    PeerRequest,
-    Unhealthy,
-)
-from kvstore.cluster.protocol.repair_messages import (
+from kvstore.cluster.protocol.messages.repair import (
     CompareEntries,
     CompareLeaves,
     CompareRoots,
@@ -19,6 +14,11 @@ from kvstore.cluster.protocol.repair_messages import (
     LeavesCompared,
     RepairPartition,
     RootsCompared,
+)
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    PeerRequest,
+    Unhealthy,
 )
 from kvstore.cluster.repair.anti_entropy import comparison
 from kvstore.cluster.replica.hash_trees import LEAVES, pack

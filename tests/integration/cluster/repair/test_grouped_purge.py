@@ -7,8 +7,8 @@ import pytest
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListRequest
 from kvstore.cluster.monitors.disk import DELAYS_MAX
-from kvstore.cluster.protocol.messages import Accept, Accepted
-from kvstore.cluster.protocol.repair_messages import CompareEntries, CompareLeaves
+from kvstore.cluster.protocol.messages.repair import CompareEntries, CompareLeaves
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted
 from kvstore.cluster.repair.tombstone_gc import collector
 from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.participant import RECLAIM_DELAY_S

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
-from kvstore.cluster.protocol.messages import (
-    Accept,
-    Unhealthy,
-)
-from kvstore.cluster.protocol.repair_messages import (
+from kvstore.cluster.protocol.messages.repair import (
     CompareLeaves,
     CompareRoots,
     PartitionRepaired,
     RepairPartition,
+)
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    Unhealthy,
 )
 from tests.integration.cluster.repair.anti_entropy_helpers import (
     INTERVAL_S,

@@ -11,7 +11,8 @@ import pytest
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.repair import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
     Forward,
@@ -21,7 +22,6 @@ from kvstore.cluster.protocol.messages import (
     Refused,
     Unhealthy,
 )
-from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import REQUEST_TIMEOUT_S_MAX, shortest_purge_after_s
 from kvstore.cluster.replica.barriers import BARRIER_TIMEOUT_S

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from kvstore.cluster.model.requests import WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
     PeerReply,

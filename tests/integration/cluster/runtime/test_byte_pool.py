@@ -6,7 +6,7 @@ import asyncio
 
 from msgspec import msgpack
 
-from kvstore.cluster.protocol.messages import DigestRead, DigestReply
+from kvstore.cluster.protocol.messages.replication import DigestRead, DigestReply
 from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.cluster.protocol.messages import Prepare
+from kvstore.cluster.protocol.messages.replication import Prepare
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.storage.ballot import ballot_of
 from tests.support.in_process_cluster import form_cluster

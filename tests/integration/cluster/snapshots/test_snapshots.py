@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from kvstore.cluster.model.requests import WriteOk
-from kvstore.cluster.protocol.snapshot_messages import ResumeCommits
+from kvstore.cluster.protocol.messages.snapshots import ResumeCommits
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.snapshots.preimages import IDLE_S_MAX, PAUSE_S_MAX

@@ -11,7 +11,14 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import ReadOk
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, IsTxnRunning, PrepareMany, ReadRecord
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    AcceptMany,
+    DigestRead,
+    IsTxnRunning,
+    PrepareMany,
+    ReadRecord,
+)
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.storage.ballot import NONE

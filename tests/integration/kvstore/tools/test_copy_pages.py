@@ -12,7 +12,7 @@ from kvstore import AsyncClient, Put
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.export.command import export_keys
 from kvstore.cli.commands.export.target_directory import TargetDirectory
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copier import Copier
 from kvstore.tools.copy.endpoint import StoreEndpoint

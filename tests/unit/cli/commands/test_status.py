@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.cli.commands.status import describe_sync, mixed_version_warnings, purge_warnings
-from kvstore.cli.common.admin_client import NodeStatus
-from kvstore.cli.common.cluster_overview import ClusterOverview, ConvergenceOverview, MemberOverview
+from kvstore.cli.common.admin.client import NodeStatus
+from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOverview, MemberOverview
 from tests.unit.cli.overviews import overview_json
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
     Prepare,

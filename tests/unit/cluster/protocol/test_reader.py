@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import Accept, Promised, RecordReply, Refused
+from kvstore.cluster.protocol.messages.replication import Accept, Promised, RecordReply, Refused
 from kvstore.cluster.protocol.reader import NeedsReadBack, StrongRead
 from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.record import Record, ReplicaState

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.protocol.rebalancing_messages import ListPartitionReply
+from kvstore.cluster.protocol.messages.rebalancing import ListPartitionReply
 from kvstore.cluster.rebalancing.blocks import block_digest, expand_digests, plan_copies, rows_up_to
 from kvstore.storage.engine import RowSummary
 

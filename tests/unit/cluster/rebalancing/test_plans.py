@@ -17,7 +17,7 @@ from kvstore.cluster.membership.steps import (
     SetZone,
 )
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
-from kvstore.cluster.protocol.rebalancing_messages import MeasurePartitionReply
+from kvstore.cluster.protocol.messages.rebalancing import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import ChangePlan
 from kvstore.cluster.rebalancing.plans import assess_data_loss, build_plan
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.link.span_recorder import FORWARD, RecordedWait
-from kvstore.cluster.protocol.trace_messages import DelayCause
+from kvstore.cluster.protocol.messages.traces import DelayCause
 from kvstore.cluster.tracing.attribution import TimeShare, critical_path, slowest_node
 
 

@@ -14,7 +14,7 @@ from kvstore.cluster.coordination.reading import digest_reads
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadOk, ReadOutcome, ReadRequest, TimedOut, WriteOk
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     UNKNOWN_BALLOT,
     Accept,
     AcceptMany,

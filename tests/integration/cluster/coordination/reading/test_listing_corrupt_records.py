@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListOk, ListRequest, ReplicasUnavailable, WriteOk
-from kvstore.cluster.protocol.messages import Prepare, Scan, ScanReply, Unhealthy
+from kvstore.cluster.protocol.messages.replication import Prepare, Scan, ScanReply, Unhealthy
 from kvstore.storage.engine import ScanPage
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
 

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.reading import range_reader
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Condition, ConditionKind, ListOk, ListRequest, ReplicasUnavailable, WriteOk
-from kvstore.cluster.protocol.messages import Accept, Scan
-from kvstore.cluster.protocol.range_messages import ReadRange
+from kvstore.cluster.protocol.messages.ranges import ReadRange
+from kvstore.cluster.protocol.messages.replication import Accept, Scan
 from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.cluster.model.requests import ListOk, ReadOk, TimedOut, WriteOk
-from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, ReadRecord
+from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare, ReadRecord
 from tests.support.in_process_cluster import Delivery, form_cluster
 
 KEY = b"key"

@@ -26,7 +26,7 @@ from kvstore.cluster.model.requests import (
     WriteOutcomes,
     WriteRequest,
 )
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptedMany,
     AcceptMany,

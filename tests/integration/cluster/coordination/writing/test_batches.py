@@ -30,7 +30,7 @@ from kvstore.cluster.model.requests import (
     WriteOutcomes,
     WriteRequest,
 )
-from kvstore.cluster.protocol.messages import (
+from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Forward,
     ForwardMany,

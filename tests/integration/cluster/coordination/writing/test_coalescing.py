@@ -30,7 +30,7 @@ from kvstore.cluster.model.requests import (
     WriteOk,
     WriteOutcome,
 )
-from kvstore.cluster.protocol.messages import AcceptMany, Change, PeerRequest, ReadRecord
+from kvstore.cluster.protocol.messages.replication import AcceptMany, Change, PeerRequest, ReadRecord
 from kvstore.cluster.runtime.ballot_clock import ballot_below
 from kvstore.storage.ballot import node_id_of
 from tests.integration.cluster.request_helpers import assert_written

@@ -8,7 +8,7 @@ from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.hints import stored_size
 from kvstore.cluster.coordination.writing.displaced_writes import CONCURRENT_MERGES_MAX, INTERVAL_S, MERGE_TIMEOUT_S
 from kvstore.cluster.model.requests import ReadOk, TimedOut, WriteOk
-from kvstore.cluster.protocol.messages import Accept, Change, Prepare, ReadRecord
+from kvstore.cluster.protocol.messages.replication import Accept, Change, Prepare, ReadRecord
 from kvstore.storage.record import Record
 from tests.integration.cluster.request_helpers import SubmitCounter
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Delivery, form_cluster

@@ -20,7 +20,14 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
 )
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare, PrepareMany, PromisedMany, ReadRecord
+from kvstore.cluster.protocol.messages.replication import (
+    Accept,
+    AcceptMany,
+    Prepare,
+    PrepareMany,
+    PromisedMany,
+    ReadRecord,
+)
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of

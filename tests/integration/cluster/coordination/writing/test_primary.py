@@ -12,7 +12,7 @@ from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
-from kvstore.cluster.protocol.messages import ChangeOutcome
+from kvstore.cluster.protocol.messages.replication import ChangeOutcome
 from tests.support.in_process_cluster import ROUND_TRIP_S, Delivery, form_cluster
 
 

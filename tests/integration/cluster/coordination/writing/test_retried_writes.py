@@ -10,7 +10,7 @@ from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
 from kvstore.cluster.coordination.writing.unprepared import RECENT_RECORD_MS
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk, WriteRequest
-from kvstore.cluster.protocol.messages import AcceptMany, PrepareMany
+from kvstore.cluster.protocol.messages.replication import AcceptMany, PrepareMany
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.request_helpers import assert_written, keys_with_same_replicas, put_all
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, form_cluster

@@ -10,7 +10,7 @@ import pytest
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk, WriteOutcome, WriteRequest
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, Prepare
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, form_cluster

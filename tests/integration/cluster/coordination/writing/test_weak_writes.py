@@ -11,7 +11,7 @@ from kvstore.cluster.coordination.driver import BACKOFF_S_MAX, SLOW_REPLICA_S
 from kvstore.cluster.model.changes import FORCED_READ_BACK
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk
-from kvstore.cluster.protocol.messages import Accept, Forward, Prepare
+from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare
 from kvstore.cluster.runtime.ballot_clock import BALLOT_MS_SHIFT
 from tests.integration.cluster.request_helpers import SubmitCounter, reject_as_overloaded
 from tests.support.in_process_cluster import Delivery, form_cluster

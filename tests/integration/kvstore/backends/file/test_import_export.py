@@ -13,7 +13,7 @@ import pytest
 import kvstore
 from kvstore.cli.commands.import_.command import import_files
 from kvstore.cli.common.errors import CommandFailed
-from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.async_client import AsyncClient
 
 pytest.importorskip("fcntl", reason="export does not run on Windows")

@@ -16,7 +16,7 @@ import aiohttp
 from yarl import URL
 
 from kvstore.cluster.model.locks.state import RECENT_MAX, LockState, encode, lock_key
-from kvstore.cluster.protocol.messages import Accept, Accepted
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.server import HttpServer
 from kvstore.server.node import database as database_module

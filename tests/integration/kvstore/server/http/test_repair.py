@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cluster.protocol.repair_messages import PartitionRepaired
+from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.storage.keyspace import partition_of
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import wait_until

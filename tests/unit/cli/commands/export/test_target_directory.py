@@ -18,12 +18,12 @@ import pytest
 from kvstore.cli.commands.export.target_directory import TargetDirectory
 from kvstore.cli.commands.import_.source_directory import SourceDirectory, SourceFile, read_source_file
 from kvstore.cli.common.errors import CommandFailed
-from kvstore.cli.common.export_format import (
+from kvstore.cli.common.transfer.export_format import (
     MANIFEST_PATH,
     METADATA_DIRECTORY,
     StoredValue,
 )
-from kvstore.cli.common.transfer import SkippedFile
+from kvstore.cli.common.transfer.run import SkippedFile
 
 OCTET_STREAM = "application/octet-stream"
 SOON = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)

@@ -1,0 +1,1 @@
+"""Code for the commands that start, inspect and change a cluster."""

@@ -1,0 +1,1 @@
+"""Code that `backup`, `restore` and `copy` share."""

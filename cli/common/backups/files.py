@@ -1,0 +1,64 @@
+"""Helpers that `backup`, `restore` and `copy` share for verifying backup files and reporting on them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from kvstore.api.error_mapping import rfc3339
+from kvstore.cli.common.errors import CommandFailed, ExitCode
+from kvstore.cli.common.terminal.output import note
+from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.errors import KvstoreError
+from kvstore.tools.backup.file import Backup, BackupError, CorruptBackup, OnProgress
+
+
+@contextmanager
+def backup_errors_as_failures() -> Iterator[None]:
+    """Turn an error about a backup file, or about a node that is too old for backups, into CommandFailed."""
+    try:
+        yield
+    except KvstoreError as error:
+        if error.status != 404:
+            raise
+        message = "The node does not support backups. Upgrade the node, and use `kvstore export` until then."
+        raise CommandFailed(message, ExitCode.CONDITION_FAILED) from None
+    except BackupError as error:
+        raise CommandFailed(
+            str(error), ExitCode.VIOLATION if isinstance(error, CorruptBackup) else ExitCode.USAGE
+        ) from None
+    except OSError as error:
+        raise CommandFailed(
+            f"Cannot read or write {error.filename or 'the backup'}: {error.strerror}; no file was replaced"
+        ) from None
+
+
+def check_progress(progress: ProgressDisplay, path: Path) -> OnProgress:
+    """Return a callback that shows how much of a backup file has been verified."""
+    return lambda fraction: progress.show(f"checking {path.name}: {fraction:.0%}", fraction, 1)
+
+
+def summarize_backup(backup: Backup) -> dict[str, object]:
+    """Return the output fields for a backup, and print a warning for each kind of data that the backup omits.
+
+    The backup must have been read to its end, because its totals are stored there.
+    """
+    header = backup.header
+    trailer = backup.trailer
+    for omission in trailer.omitted:
+        note(f"kvstore: the backup {backup.path.name} lacks {omission}")
+    incremental = (
+        {"since": header.base_file.decode(errors="replace"), "deleted": trailer.deleted} if header.base else {}
+    )
+    omitted = {"lacks": list(trailer.omitted)} if trailer.omitted else {}
+    moment = rfc3339(header.moment_ms)
+    return {
+        "file": str(backup.path),
+        "moment": moment,
+        "keys": trailer.keys,
+        **incremental,
+        "bytes": backup.size,
+        **omitted,
+        **({"encrypted": True} if backup.is_encrypted else {}),
+    }

@@ -1,0 +1,1 @@
+"""Code for the commands that read and write keys."""

@@ -1,0 +1,112 @@
+"""The options of the commands that read and write keys (versions, TTLs, fencing tokens), and their parsing."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+
+import click
+from click.core import ParameterSource
+from msgspec import UNSET, UnsetType
+
+from kvstore.api.durations import parse_seconds
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option
+from kvstore.cli.common.terminal.output import note
+from kvstore.values import Fence
+
+if_match_option = option(
+    "--if-match", metavar="VERSION", help="Change the key only if it has this version. * matches any existing version."
+)
+fence_option = option(
+    "--fence",
+    metavar="LOCK=NUMBER",
+    help="Fencing token. The request fails if the key has already seen a higher token of the same lock. "
+    "`kvstore lock run` sets this option for its command.",
+)
+value_options = combine_options(
+    [
+        option("--ttl", type=DURATION, help="Time until the key expires, such as 30s, 5m or 7d. [default: no expiry]"),
+        option("--keep-ttl", is_flag=True, help="Keep the expiry time of the key's current value."),
+        option("--content-type", help="Media type of the value. [default: application/octet-stream]"),
+    ]
+)
+"""The options that set the expiry and the content type of a value."""
+ttl_if_new_option = option(
+    "--ttl", type=DURATION, help="Time to live if this command creates the key. An existing key keeps its expiry time."
+)
+atomic_update_options = combine_options([if_match_option, fence_option, atomic_options])
+"""The options that `incr`, `append`, `touch` and `getset` share."""
+
+
+def value_file_option(help_text: str) -> Callable[[Decorated], Decorated]:
+    """Return the `--file` option of `put` and `get`, which names a file that holds the value.
+
+    The option has no environment variable, because KVSTORE_FILE names an embedded store, and `lock run` may set it.
+    """
+    return click.option("--file", metavar="PATH", type=click.Path(dir_okay=False, allow_dash=True), help=help_text)
+
+
+def parse_if_match(if_match: str | None) -> str | UnsetType:
+    """Return the version in an `--if-match` value, which may be quoted like an ETag, or UNSET if there is no value."""
+    return UNSET if if_match is None else if_match.strip('"')
+
+
+def parse_ttl(text: str) -> float | None:
+    """Return a time to live in seconds, or None for "never". Raises ValueError if the text is not a duration."""
+    return None if text == "never" else parse_seconds(text)
+
+
+def resolve_fence(options: CliOptions, fence: str | None) -> Fence | None:
+    """Parse the value of `--fence` for a request to the store that `options` select. Raises UsageError if invalid."""
+    return parse_fence(fence, os.environ if options.chosen_file() is None else {**os.environ, "KVSTORE_FILE": ""})
+
+
+def parse_fence(fence: str | None, environment: Mapping[str, str]) -> Fence | None:
+    """Parse a fencing token that is written as LOCK=NUMBER, or as a bare number under `lock run`.
+
+    `lock run` passes the number to its command in KVSTORE_FENCE, which sets `--fence`, and the lock's name in
+    KVSTORE_LOCK. Every write of that command therefore carries the fencing token without an extra option.
+
+    Raises:
+        UsageError: The token is malformed, or it is a bare number and KVSTORE_FILE shows that the lock is in a file.
+    """
+    if fence is None:
+        return None
+    lock, equals, number = fence.rpartition("=")
+    if not equals:
+        lock = environment.get("KVSTORE_LOCK", "")
+    if not lock or not number.isascii() or not number.isdigit():
+        raise click.UsageError(f"Invalid fencing token {fence!r}: write it as LOCK=NUMBER, such as report=7")
+    if not equals and environment.get("KVSTORE_FILE"):
+        raise click.UsageError(
+            f"Invalid fencing token: KVSTORE_FENCE belongs to a lock in the file {environment['KVSTORE_FILE']!r}, "
+            "but this command sends its request to nodes, which do not know that lock"
+        )
+    return Fence(lock, int(number))
+
+
+def read_can_carry_fence(consistency: str | None, environment: Mapping[str, str]) -> bool:
+    """Return whether a read that runs under `kvstore lock run` should send that lock's fencing token.
+
+    The token cannot be used in two cases: the read is weak or eventual, or the read goes to nodes while the lock is
+    stored in a local file. The read then omits the token instead of failing, because a read does no harm and the user
+    did not explicitly ask for fencing.
+    """
+    return consistency in (None, "strong") and not environment.get("KVSTORE_FILE")
+
+
+def ignore_file_variable(options: CliOptions) -> None:
+    """Make the command ignore KVSTORE_FILE, and warn if the command then falls back to the default endpoints.
+
+    A user may set KVSTORE_FILE to keep locks in a local file while the data is in a cluster. So `put`, `get`, `delete
+    KEY` and `list` call this function, and keep using the cluster. `--file` on the command line still selects an
+    embedded store.
+    """
+    if options.file_source is not ParameterSource.COMMANDLINE:
+        options.file = None
+        if os.environ.get("KVSTORE_FILE") and options.address_source is ParameterSource.DEFAULT:
+            note(
+                "kvstore: this command ignores KVSTORE_FILE and contacts nodes; to use the file, set "
+                'KVSTORE_ENDPOINTS=file:PATH instead, or run: kvstore --file "$KVSTORE_FILE" ...'
+            )

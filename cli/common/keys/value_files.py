@@ -1,0 +1,135 @@
+"""Reads the value for a write from an argument, a file or stdin, and saves the value of a read to a file."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+import click
+
+from kvstore.api.limits import VALUE_BYTES_CEILING
+from kvstore.cli.common.errors import CommandFailed
+from kvstore.cli.common.signals import run
+from kvstore.cli.common.terminal.output import note
+from kvstore.errors import TooLarge
+
+_EMBEDDED_STORE_ADVICE = "To use the file as an embedded store, put --file before the command: kvstore --file PATH ..."
+"""Advice for a user who may have confused two options that are both called `--file`.
+
+After `put` or `get`, the option names a file with the value. Before the command name, it selects an embedded store.
+"""
+
+
+def read_limited(source: BinaryIO, json_bytes_max: int | None = None) -> bytes:
+    """Read a stream to its end, but raise TooLarge instead of reading more than any node accepts.
+
+    `json_bytes_max` is the limit if the stream is a JSON document that contains values, and not a single value.
+    """
+    if json_bytes_max is not None:
+        if len(document := source.read(json_bytes_max + 1)) > json_bytes_max:
+            raise TooLarge(
+                f"the JSON input is larger than {json_bytes_max:,} bytes, which is more than any node accepts"
+            )
+        return document
+    value = source.read(VALUE_BYTES_CEILING + 1)
+    if len(value) > VALUE_BYTES_CEILING:
+        raise TooLarge(
+            f"the value is larger than {VALUE_BYTES_CEILING:,} bytes, which is more than any node accepts "
+            "(a node's limit is set by --value-bytes-max and is 1 MiB by default)"
+        )
+    return value
+
+
+def read_value(argument: str | None, file: str | None) -> bytes:
+    """Return the bytes that a command should write, given its VALUE argument and its `--file` option.
+
+    As VALUE, `-` means stdin and `@FILE` means the contents of a file. Any other VALUE is used literally.
+
+    Raises:
+        UsageError: Both or neither of VALUE and `--file` are given, or the file is unreadable or too large.
+    """
+    if argument is None and file is None:
+        raise click.UsageError("Missing value. Nothing was written. Give a VALUE, or --file to read it from a file.")
+    if argument is not None and file is not None:
+        raise click.UsageError(f"Give either VALUE or --file, not both. Nothing was written. {_EMBEDDED_STORE_ADVICE}")
+    if argument is None:
+        return read_file(file or "")
+    if argument == "-":
+        return read_file("-")
+    if not argument.startswith("@"):
+        return os.fsencode(argument)
+    try:
+        return read_file(argument[1:])
+    except click.UsageError as error:
+        hint = f"To store text that starts with @, run: printf %s {shlex.quote(argument)} | kvstore put KEY -"
+        raise click.UsageError(f"{error.message} {hint}") from error
+
+
+def read_file(path: str, json_bytes_max: int | None = None) -> bytes:
+    """Return the contents of a file, or of stdin for `-`. Raises UsageError if the input is unreadable or too large."""
+    source_name = "standard input" if path == "-" else repr(path)
+    try:
+        if path != "-":
+            with Path(path).open("rb") as file:
+                return read_limited(file, json_bytes_max)
+        if sys.stdin.isatty():
+            note("kvstore: reading from the terminal; to finish, press Ctrl-D at the start of a line")
+        return read_limited(sys.stdin.buffer, json_bytes_max)
+    except OSError as error:
+        raise click.UsageError(f"Cannot read {source_name}: {error.strerror}. Nothing was written.") from error
+    except TooLarge as error:
+        raise click.UsageError(f"Too large: in {source_name}, {error}. Nothing was written.") from error
+
+
+def refuse_to_overwrite_store(path: Path) -> None:
+    """Raise UsageError if the output file of `get --file` is an embedded store, which the user surely wants to keep."""
+    from kvstore.storage.shared_file.schema import is_shared_file  # noqa: PLC0415 - only needed with --file
+
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                if is_shared_file(file.read(100)):
+                    raise click.UsageError(
+                        f"Refusing to overwrite {str(path)!r} with the value, because the file is an embedded store. "
+                        f"{_EMBEDDED_STORE_ADVICE}"
+                    )
+
+
+def write_file(path: Path, value: bytes) -> None:
+    """Save a value to a file. Raises CommandFailed if the file cannot be written.
+
+    A regular file is replaced atomically, so it is unchanged after a failure. A pipe or a device is written directly.
+    """
+    try:
+        old_stat = path.stat() if path.exists() else None
+        if old_stat is None or stat.S_ISREG(old_stat.st_mode):
+            run(_replace_atomically(path.resolve(), value, old_stat))  # Resolving the path preserves a symbolic link.
+        else:
+            path.write_bytes(value)
+    except OSError as error:
+        raise CommandFailed(f"Cannot write {str(path)!r}: {error.strerror}. The file was not changed.") from error
+
+
+async def _replace_atomically(path: Path, value: bytes, old_stat: os.stat_result | None) -> None:
+    """Write the value to a temporary file with the old file's permissions, and rename that file to `path`.
+
+    This function is a coroutine only so that Ctrl-C cannot leave the temporary file behind. Under `signals.run()`, a
+    signal takes effect only at an `await`, and this function has none.
+    """
+    temporary = path.with_name(f".kvstore-{os.getpid()}")
+    try:
+        with temporary.open("wb") as file:
+            if old_stat is not None:
+                temporary.chmod(stat.S_IMODE(old_stat.st_mode))
+            file.write(value)
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
+    except OSError:
+        temporary.unlink(missing_ok=True)
+        raise

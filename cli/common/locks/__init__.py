@@ -1,0 +1,1 @@
+"""Code that `lock` and `elect` share."""

@@ -1,0 +1,1 @@
+"""Runs and stops the user's own commands."""

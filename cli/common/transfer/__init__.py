@@ -1,0 +1,1 @@
+"""Code that `import` and `export` share."""

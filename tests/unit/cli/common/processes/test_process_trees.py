@@ -1,0 +1,35 @@
+"""Tests of finding the descendants of a process, through /proc on Linux and through `ps` on macOS."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvstore.cli.common.processes.process_trees import descendants, running_trees
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_descendants_lists_children_before_grandchildren() -> None:
+    with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as shell:
+        assert shell.stdout is not None
+        sleep_pid = int(shell.stdout.readline())
+        try:
+            found = descendants(os.getpid())  # may also contain processes of other tests
+            assert found.index(shell.pid) < found.index(sleep_pid)
+            assert descendants(shell.pid) == [sleep_pid]
+        finally:
+            os.kill(sleep_pid, signal.SIGKILL)
+
+
+@pytest.mark.skipif(not Path("/bin/ps").exists(), reason="ps is not installed")
+def test_ps_finds_descendants_only_while_they_run() -> None:
+    script = "sh -c 'echo $$; read line'; true"
+    with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
+        child = int(shell.stdout.readline())
+        assert running_trees([shell.pid]) == [shell.pid, child]
+    assert running_trees([shell.pid, child]) == []

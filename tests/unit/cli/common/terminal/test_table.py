@@ -1,0 +1,32 @@
+"""Tests that a table fits the terminal width without truncating its cells."""
+
+from __future__ import annotations
+
+import pytest
+from rich.cells import cell_len
+
+from kvstore.cli.common.terminal.table import table_lines
+
+HEADER = ["key", "version", "size", "content type"]
+OTHER_CELLS = ["039c55df5dc00001", "12", "application/octet-stream"]
+
+
+@pytest.mark.parametrize(
+    "key",
+    ["users/1234567/profile/settings", "users/1234567/profile/settings/2026", "x" * 300, "日本語" * 40, "🦆é" * 99],
+)
+def test_long_key_is_shown_in_full_within_the_width(key: str) -> None:
+    header, *lines, last = table_lines([HEADER, [key, *OTHER_CELLS]], 80)
+    assert header.split() == ["key", "version", "size", "content", "type"]
+    assert last.split()[-3:] == OTHER_CELLS
+    assert max(map(cell_len, [*lines, last])) <= 80
+    assert "".join(lines) == key or last.startswith(key)
+
+
+def test_long_cells_wrap_within_their_column() -> None:
+    lines = list(
+        table_lines([["name", "http", "ready"], ["n1", "host" * 9 + ":7001", "no: it waits for n2 and n3"]], 40)
+    )
+    assert max(map(cell_len, lines)) <= 40
+    assert "".join(line[6:22].strip() for line in lines[1:]) == "host" * 9 + ":7001"
+    assert " ".join(line[24:].strip() for line in lines[1:]).split() == ["no:", "it", "waits", "for", "n2", "and", "n3"]
