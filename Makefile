@@ -8,7 +8,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test lint docker-test production-test django-test description reference http-reference python-reference \
+.PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul overload loadtest convergence campaign clean
 
@@ -16,8 +16,11 @@ run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
 
 # Four test processes suit two cores, because many tests wait for real nodes or the disk and use little CPU.
-test: $(VENV)/.develops
-	@$(BIN)/python -m pytest -n 4 --dist worksteal
+# The tests that depend on timing then run one at a time.
+test: SELECTED = and not extended
+test test-all: $(VENV)/.develops
+	@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone $(SELECTED)"
+	@$(BIN)/python -m pytest -m "alone $(SELECTED)" $$(grep -rlF --include='test_*.py' mark.alone tests)
 
 lint: $(VENV)/.develops
 	$(BIN)/ruff check .

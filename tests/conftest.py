@@ -12,6 +12,8 @@ from hypothesis import HealthCheck, settings
 
 GC_ALLOCATIONS = 20_000
 """The number of new objects between two garbage collections. Python's default is 700."""
+EXTENDED_DIRECTORIES = ("consul/differential", "consul/programs", "deploy", "docker", "loadtests")
+"""The directories under e2e/ that test benchmarks, outside programs and deployments. `make test` leaves them out."""
 
 # No test may fail because the machine is slow, and every run draws the same examples.
 settings.register_profile(
@@ -40,6 +42,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_sessionstart() -> None:
     """Collect garbage less often. Importing and collecting the tests creates many objects, and few of them die."""
     gc.set_threshold(GC_ALLOCATIONS)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    prefixes = tuple(f"tests/e2e/{directory}/" for directory in EXTENDED_DIRECTORIES)
+    for item in items:
+        if item.nodeid.startswith(prefixes):
+            item.add_marker(pytest.mark.extended)
 
 
 def pytest_collection_finish() -> None:
