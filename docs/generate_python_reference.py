@@ -25,7 +25,7 @@ INTRODUCTION = """\
 
 <!-- Generated from the docstrings by docs/generate_python_reference.py. Edit those, and run `make reference`. -->
 
-This page describes everything that `import kvstore` offers. `help()` shows the same text.
+This page describes the API that `import kvstore` offers. `help()` shows the same text.
 
 A class such as `Client` has an asynchronous counterpart such as `AsyncClient`, and the two are described together. \
 A method marked *(awaitable)* must be awaited on the asynchronous class. Use `async with` and `async for` there too.
@@ -59,6 +59,21 @@ PRIVATE_ALIASES = {
     "UpdateFunction": "Callable[[Value | None], bytes | str | None]",
 }
 """What to print for the type aliases that appear in signatures, but that `import kvstore` does not offer."""
+INTERNAL_MEMBERS = {"abandon", "begin", "give_back", "is_closed", "leave", "owner", "ready", "take", "until_lost"}
+"""Members that only an asynchronous class has, and that are left out because only kvstore itself needs them."""
+COMMON_ARGUMENTS = (
+    "key",
+    "ttl",
+    "content_type",
+    "if_match",
+    "fence",
+    "consistency",
+    "r",
+    "w",
+    "idempotency_key",
+    "timeout",
+)
+"""The arguments that are described once, as `put()` or `get()` describes them, instead of under every method."""
 
 Member = griffe.Function | griffe.Attribute
 
@@ -69,7 +84,8 @@ def render_page() -> str:
     if missing := set(kvstore.__all__) - listed:
         raise ValueError(f"Add these names to SECTIONS: {', '.join(sorted(missing))}")
     contents = (f"- **{heading}:** {', '.join(map(_link, names))}" for heading, names in SECTIONS.items())
-    blocks = [INTRODUCTION.strip(), "\n".join(contents)]
+    blocks = [INTRODUCTION.strip(), "\n".join(contents), "## Common arguments"]
+    blocks += ["These arguments have the same meaning in most methods.", _render_list(_common_arguments())]
     described: dict[str, str] = {}
     for heading, names in SECTIONS.items():
         blocks.append(f"## {heading}")
@@ -128,7 +144,7 @@ def _render_class(name: str, source: griffe.Class, described: dict[str, str]) ->
 
     sync_names = _public_members(cls).keys()
     yield from _render_members(name, [members[key] for key in members if key in sync_names], described)
-    if async_only := [members[key] for key in members if key not in sync_names]:
+    if async_only := [members[key] for key in members if key not in {*sync_names, *INTERNAL_MEMBERS}]:
         yield f"#### Only on {async_cls.__name__}"
         yield from _render_members(async_cls.__name__, async_only, described)
 
@@ -189,15 +205,13 @@ def _render_attribute(attribute: griffe.Attribute) -> str:
 
 
 def _render_docstring(source: griffe.Object) -> Iterator[str]:
-    documented = set()
-    for section in _docstring(source).parse(warnings=False, returns_named_value=False, returns_multiple_items=False):
+    for section in _sections(source):
         match section.kind.value:
             case "text":
                 yield from _paragraphs(section.value)
             case "parameters":
-                documented = {item.name for item in section.value}
                 yield "Arguments:"
-                yield "\n".join(f"- `{item.name}`: {_unwrap(item.description)}" for item in section.value)
+                yield _render_arguments(_arguments(source))
             case "returns" | "yields" as kind:
                 yield f"{kind.capitalize()}: {_unwrap(section.value[0].description)}"
             case "raises":
@@ -205,8 +219,37 @@ def _render_docstring(source: griffe.Object) -> Iterator[str]:
                 yield "\n".join(f"- `{item.annotation}`: {_unwrap(item.description)}" for item in section.value)
             case kind:
                 raise ValueError(f"The docstring of {source.path} has an unsupported section: {kind}")
-    if source.is_function and (wrong := documented ^ {parameter.name for parameter in _parameters(source)}):
+    if source.is_function and (wrong := _arguments(source).keys() ^ {item.name for item in _parameters(source)}):
         raise ValueError(f"The Args section of {source.path} does not match these parameters: {sorted(wrong)}")
+
+
+def _render_arguments(arguments: dict[str, str]) -> str:
+    """List the arguments of a function. Those with the common description share one last item, which links to it."""
+    own = {name: text for name, text in arguments.items() if text != _common_arguments().get(name)}
+    if common := [name for name in arguments if name not in own]:
+        own["`, `".join(common)] = "See [common arguments](#common-arguments)."
+    return _render_list(own)
+
+
+def _render_list(descriptions: dict[str, str]) -> str:
+    return "\n".join(f"- `{name}`: {text}" for name, text in descriptions.items())
+
+
+@cache
+def _common_arguments() -> dict[str, str]:
+    methods = _public_members(kvstore.AsyncClient)
+    descriptions = _arguments(methods["get"]) | _arguments(methods["put"])
+    return {name: descriptions[name] for name in COMMON_ARGUMENTS}
+
+
+def _arguments(source: griffe.Object) -> dict[str, str]:
+    """Return the description of each argument that a docstring lists."""
+    sections = (section for section in _sections(source) if section.kind is griffe.DocstringSectionKind.parameters)
+    return {item.name: _unwrap(item.description) for section in sections for item in section.value}
+
+
+def _sections(source: griffe.Object) -> list[griffe.DocstringSection]:
+    return _docstring(source).parse(warnings=False, returns_named_value=False, returns_multiple_items=False)
 
 
 def _docstring(source: griffe.Object) -> griffe.Docstring:
