@@ -20,6 +20,7 @@ from kvstore.server.http.handlers import (
     status,
     tokens,
 )
+from kvstore.server.http.handlers.atomic_operations import ActionParser, look_up
 from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.kv import KeyHandlers
@@ -27,9 +28,9 @@ from kvstore.server.http.handlers.listing import count_keys, list_keys
 from kvstore.server.http.handlers.locks import Handler, with_metrics
 from kvstore.server.http.handlers.reference.document import MethodsByPath
 from kvstore.server.http.handlers.reference.handler import ReferenceHandlers
-from kvstore.server.http.handlers.txn import post_txn
+from kvstore.server.http.handlers.txn import look_up_txn, post_txn
 from kvstore.server.http.handlers.watch import WatchStreams
-from kvstore.server.http.idempotency.recorded_responses import idempotent
+from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
 from kvstore.server.http.parsing.conditions import reject_fence
 from kvstore.server.http.parsing.key_path import decode_key, decode_name
@@ -95,21 +96,21 @@ def _key_routes(service: HttpService) -> RouteGroup:
     parsers = service.query_parsers
     kv = KeyHandlers(service)
 
-    def atomic(serve: Handler, requires: Requirement, parser: str) -> RoutesByMethod:
-        replay = replaying(serve)
+    def atomic(parse: ActionParser, requires: Requirement, parser: str, has_value: bool = False) -> RoutesByMethod:
+        serve, replay = partial(atomic_operations.serve, parse), replaying(partial(look_up, parse, has_value=has_value))
         return {"POST": Route(serve, requires, "write", parsers[parser], decode_key, _accepts_json, replay=replay)}
 
-    replay_put = replaying(atomic_operations.put)
-    replay_delete = replaying(atomic_operations.delete)
+    replay_put = replaying(partial(look_up, atomic_operations.put, has_value=True))
+    replay_delete = replaying(partial(look_up, atomic_operations.delete))
     get = Route(kv.get, READ, "read", parsers["read"], decode_key, serve_fast=kv.begin_get)
     put = Route(kv.put, WRITE, "write", parsers["put"], decode_key, serve_fast=kv.begin_put, replay=replay_put)
     delete = Route(kv.delete, WRITE, "write", parsers["delete"], decode_key, replay=replay_delete)
     return {
         paths.KEYS: {**_get_and_head(get), "PUT": put, "DELETE": delete},
         paths.INCR: atomic(atomic_operations.incr, READ_WRITE, "incr"),
-        paths.APPEND: atomic(atomic_operations.append, WRITE, "append"),
+        paths.APPEND: atomic(atomic_operations.append, WRITE, "append", has_value=True),
         paths.TOUCH: atomic(atomic_operations.touch, WRITE, "touch"),
-        paths.GETSET: atomic(atomic_operations.getset, READ_WRITE, "getset"),
+        paths.GETSET: atomic(atomic_operations.getset, READ_WRITE, "getset", has_value=True),
     }
 
 
@@ -124,10 +125,9 @@ def _lock_routes(service: HttpService) -> RouteGroup:
         kind: str = "lock",
         requires: Requirement = LOCK,
     ) -> Route:
-        serve = idempotent(serve, VOTE_BODY_BYTES_MAX)
-        counted_serve = with_metrics(service.metrics, operation, serve)
-        query_parser = service.query_parsers[parser]
-        return Route(counted_serve, requires, kind, query_parser, decode_name, check, replay=replaying(serve))
+        counted_serve = with_metrics(service.metrics, operation, idempotent(serve, VOTE_BODY_BYTES_MAX))
+        replay = replaying(partial(look_up_recorded, VOTE_BODY_BYTES_MAX))
+        return Route(counted_serve, requires, kind, service.query_parsers[parser], decode_name, check, replay=replay)
 
     return {
         paths.LOCKS: {
@@ -171,12 +171,14 @@ def _multi_key_routes(service: HttpService, streams: WatchStreams) -> RouteGroup
     def get(serve: Handler, requires: Requirement, parser: str, kind: str = "page") -> RoutesByMethod:
         return _get_and_head(Route(serve, requires, kind, parsers[parser], check_headers=_no_body))
 
-    def write(serve: Handler, requires: Requirement, parser: str, check: HeaderCheck) -> Route:
-        return Route(serve, requires, "batch", parsers[parser], check_headers=check, replay=replaying(serve))
+    def recorded(serve: Handler, bytes_max: int, requires: Requirement, parser: str, check: HeaderCheck) -> Route:
+        serve, replay = idempotent(serve, bytes_max), replaying(partial(look_up_recorded, bytes_max))
+        return Route(serve, requires, "batch", parsers[parser], check_headers=check, replay=replay)
 
     watch = Route(streams.serve, READ_SOME, "watch", parsers["watch"], check_headers=reject_fence)
     calls = Route(post_calls, ANY_TOKEN, VITAL, parsers["none"], check_headers=_json_body, serve_fast=begin_calls)
-    delete_prefix = write(idempotent(prefixes.delete, 0), READ_WRITE_PREFIX, "sweep", _no_body)
+    delete_prefix = recorded(prefixes.delete, 0, READ_WRITE_PREFIX, "sweep", _no_body)
+    txn = Route(post_txn, PER_OPERATION, "batch", parsers["txn"], None, _json_body, replay=replaying(look_up_txn))
     return {
         paths.LISTING: {**get(list_keys, READ_SOME, "listing"), "DELETE": delete_prefix},
         paths.COUNT: get(count_keys, READ_SOME, "count"),
@@ -184,9 +186,9 @@ def _multi_key_routes(service: HttpService, streams: WatchStreams) -> RouteGroup
         f"{paths.REPLICAS}/values": get(replicas.show_values, READ_KEY, "values"),
         paths.WATCH: _get_and_head(watch),
         paths.CALLS: {"POST": calls},
-        paths.TXN: {"POST": write(post_txn, PER_OPERATION, "txn", _json_body)},
+        paths.TXN: {"POST": txn},
         paths.HELD_LOCKS: get(with_metrics(service.metrics, "list", locks.LOCKS.list_held), LOCK_SOME, "locks", "lock"),
-        paths.BATCH: {"POST": write(idempotent(post_batch, BATCH_BODY_BYTES_MAX), PER_OPERATION, "batch", _json_body)},
+        paths.BATCH: {"POST": recorded(post_batch, BATCH_BODY_BYTES_MAX, PER_OPERATION, "batch", _json_body)},
     }
 
 

@@ -114,7 +114,7 @@ class RequestTracer:
             return  # The request was rejected, or is a watch, a health check or an administrative request.
         finished = self._with_timing(context, response)
         exported = self._export(finished)
-        if context.has_waited:
+        if not context.counts_as_latency:
             return
         unlogged_count = None
         if finished.ended_s - finished.arrived_s >= self._slow_s:

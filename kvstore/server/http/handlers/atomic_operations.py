@@ -6,7 +6,7 @@ consistency level and go through transact(), which also runs transactions (txn.p
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
 from math import inf
 from time import monotonic
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from kvstore.api import validation
 from kvstore.api.error_mapping import operation_error, outcome_verb, rfc3339
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.paths import value_fields
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
@@ -45,13 +46,14 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.writes.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import (
     NotYetSupported,
-    TransactionOutcome,
     TransactionRequest,
     TxnCompleted,
     TxnKeyReused,
 )
 from kvstore.server.http.backend import await_outcome
 from kvstore.server.http.idempotency import atomic_writes, keys
+from kvstore.server.http.idempotency.atomic_writes import Edits
+from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import (
     NEVER,
     Preconditions,
@@ -71,96 +73,115 @@ from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
 
 JsonObject = dict[str, Any]
+WriteAction = SetAction | AddAction | AppendAction | TouchAction
+ActionParser = Callable[[RequestContext], Awaitable[WriteAction]]
 _OPERATION_NAMES = {SetAction: b"set", AddAction: b"add", AppendAction: b"append", TouchAction: b"touch"}
 """The name under which each atomic operation enters the checksum that identifies a retried request. Replicas store that
 checksum, so do not change these names.
 """
 
 
-async def incr(context: RequestContext) -> Response:
-    """Handle POST /v1/incr/{key}, which adds to a counter."""
+async def incr(context: RequestContext) -> AddAction:
+    """Parse POST /v1/incr/{key}, which adds to a counter."""
     if await context.read_body(context.service.value_bytes_max):
         raise invalid_parameter("body", "an increment takes no request body; give the amount in the query, as in ?by=5")
-    return await write(context, validation.addition(context.params.by, context.params.min, context.params.max))
+    return validation.addition(context.params.by, context.params.min, context.params.max)
 
 
-async def append(context: RequestContext) -> Response:
-    """Handle POST /v1/append/{key}, which appends the request body to a value."""
-    return await write(context, AppendAction(*await _read_value(context), context.service.value_bytes_max))
+async def append(context: RequestContext) -> AppendAction:
+    """Parse POST /v1/append/{key}, which appends the request body to a value."""
+    return AppendAction(*await _read_value(context), context.service.value_bytes_max)
 
 
-async def touch(context: RequestContext) -> Response:
-    """Handle POST /v1/touch/{key}, which sets a new TTL on a value."""
+async def touch(context: RequestContext) -> TouchAction:
+    """Parse POST /v1/touch/{key}, which sets a new TTL on a value."""
     await context.read_body(0)
-    return await write(context, TouchAction())
+    return TouchAction()
 
 
-async def getset(context: RequestContext) -> Response:
-    """Handle POST /v1/getset/{key}, which writes a value and returns the previous one."""
-    return await write(context, SetAction(*await _read_value(context), context.params.keep_ttl, returns_old=True))
+async def getset(context: RequestContext) -> SetAction:
+    """Parse POST /v1/getset/{key}, which writes a value and returns the previous one."""
+    return SetAction(*await _read_value(context), context.params.keep_ttl, returns_old=True)
 
 
-async def put(context: RequestContext) -> Response:
-    """Return the recorded response to a retried PUT with an Idempotency-Key. kv.py handles the first attempt."""
-    return await write(context, SetAction(*await _read_value(context), context.params.keep_ttl))
+async def put(context: RequestContext) -> SetAction:
+    """Parse a rejected PUT for the lookup of its stored response. kv.py handles the request itself."""
+    return SetAction(*await _read_value(context), context.params.keep_ttl)
 
 
-async def delete(context: RequestContext) -> Response:
-    """Return the recorded response to a retried DELETE with an Idempotency-Key. kv.py handles the first attempt."""
+async def delete(context: RequestContext) -> SetAction:
+    """Parse a rejected DELETE for the lookup of its stored response. kv.py handles the request itself."""
     await context.read_body(0)
-    return await write(context, SetAction(None))
+    return SetAction(None)
 
 
 async def _read_value(context: RequestContext) -> tuple[bytes, str]:
     """Read the request body, and return it with the content type to store."""
-    if context.is_replay_only:  # a body above the node's limit is read only if there is a record to compare it with
-        await atomic_writes.read(context, context.name)
     reject_content_encoding(context.request.headers)
     content_type = content_type_to_store(context.request.headers)
-    return await context.read_body(context.value_bytes_max), content_type
+    return await context.read_body(context.service.value_bytes_max), content_type
 
 
-async def write(context: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction) -> Response:
+async def serve(parse: ActionParser, context: RequestContext) -> Response:
+    """Run the action that `parse` finds in a request."""
+    return await write(context, await parse(context))
+
+
+async def look_up(parse: ActionParser, context: RequestContext, *, has_value: bool = False) -> Replay:
+    """Find the stored response to a write. `has_value` says whether the request body is a value."""
+    found = None
+    if has_value:  # A body above this node's limit is read only if there is a record to compare it with.
+        found = await atomic_writes.read(context, context.name)
+        await context.read_body(VALUE_BYTES_CEILING)  # The context keeps the body for parse().
+    edit, preconditions = _edit_of(context, await parse(context))
+    fingerprints = atomic_writes.fingerprints_of_write(context, context.name, edit, preconditions)
+    queue_ticket_from_headers(context.request.headers)  # An invalid request gets no replay.
+    sessions.attach(context)
+    record = found or await atomic_writes.read(context, context.name)
+    return lambda: _response(context, edit, atomic_writes.replay(context, record, fingerprints, 1))
+
+
+async def write(context: RequestContext, action: WriteAction) -> Response:
     """Run an atomic operation on the key in the request's path, if the conditions in the request's headers hold."""
     key = context.name
-    headers = context.request.headers
-    params = context.params
-    condition, preconditions = write_condition(headers, params.level)
-    edit = AtomicOperation(
-        action, condition, None, fence_from_headers(headers, params.level, is_read=False), params.ttl_ms
-    )
+    edit, preconditions = _edit_of(context, action)
+    level = context.params.level
     request_id = _request_id_of(context, action) if preconditions is None else None
     fingerprints = None if request_id else atomic_writes.fingerprints_of_write(context, key, edit, preconditions)
     if not ((fingerprints or request_id) and isinstance(action, SetAction)):
-        validation.require_strong("change that depends on the value", params.level, "written")
-    if preconditions is not None and not context.is_replay_only:
-        condition = await _resolve_preconditions(context, preconditions)
-    edit = replace(
-        edit, condition=condition, queue_ticket=queue_ticket_from_headers(headers) or 0, request_id=request_id
-    )
-    try:
-        (result,), completed = await transact(context, [(key, edit)], fingerprints)
-    except Problem as error:
-        if not (request_id and _is_getset(action) and context.has_idempotency_record and error.code == "too-large"):
-            raise
-        (result,), completed = await _getset_as_transaction(context, edit, request_id)
-    fields = result_fields(key, edit, result)
-    fields |= {
-        "consistency": Level.STRONG,
-        "acks": len(completed.replicas),
-        "replicas": context.service.view.topology.n,
-    }
-    etag = "" if action == SetAction(None) else f'ETag: "{fields["version"]}"\r\n'
+        validation.require_strong("change that depends on the value", level, "written")
+    if preconditions is not None:
+        edit = replace(edit, condition=await _resolve_preconditions(context, preconditions))
+    edit = replace(edit, queue_ticket=queue_ticket_from_headers(context.request.headers) or 0, request_id=request_id)
+    completed = await transact(context, [(key, edit)], fingerprints)
+    if request_id and _needs_transaction(edit, completed.result):
+        completed = await _getset_as_transaction(context, edit, request_id)
+    return _response(context, edit, completed)
+
+
+def _edit_of(context: RequestContext, action: WriteAction) -> tuple[AtomicOperation, Preconditions | None]:
+    """Combine an action with the request's headers. Also return the conditions that the cluster cannot check."""
+    headers, params = context.request.headers, context.params
+    condition, preconditions = write_condition(headers, params.level)
+    fence = fence_from_headers(headers, params.level, is_read=False)
+    return AtomicOperation(action, condition, None, fence, params.ttl_ms), preconditions
+
+
+def _response(context: RequestContext, edit: AtomicOperation, completed: TxnCompleted) -> Response:
+    (result,) = results_of(context, [(context.name, edit)], completed)
+    counts = {"acks": len(completed.replicas), "replicas": context.service.view.topology.n}
+    fields = result_fields(context.name, edit, result) | {"consistency": Level.STRONG} | counts
+    etag = "" if edit.action == SetAction(None) else f'ETag: "{fields["version"]}"\r\n'
     return json_response(fields, headers=etag + success_headers(context, completed))
 
 
-def _is_getset(action: object) -> bool:
-    return isinstance(action, SetAction) and action.returns_old
+def _needs_transaction(edit: AtomicOperation, result: object) -> bool:
+    """Return True if the write is a getset that failed because the previous value does not fit in the request log."""
+    is_too_large = isinstance(result, OperationFailed) and operation_error(edit, result.reason).code == "too-large"
+    return is_too_large and isinstance(edit.action, SetAction) and edit.action.returns_old
 
 
-def _request_id_of(
-    context: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction
-) -> RequestId | None:
+def _request_id_of(context: RequestContext, action: WriteAction) -> RequestId | None:
     """Return the client-generated id by which replicas detect a retry of this write.
 
     Return None if the write has no such id, or if its value is so large that it must run as a transaction.
@@ -173,15 +194,12 @@ def _request_id_of(
     return keys.request_id_of(context, _OPERATION_NAMES[type(action)], operand)
 
 
-async def _getset_as_transaction(
-    context: RequestContext, edit: AtomicOperation, request_id: RequestId
-) -> tuple[list[OperationResult], TxnCompleted]:
-    """Run a getset as a transaction, because the previous value is too large for the key's log of recent requests.
+async def _getset_as_transaction(context: RequestContext, edit: AtomicOperation, request_id: RequestId) -> TxnCompleted:
+    """Run a getset as a transaction, because the previous value is too large for the key's request log.
 
     That log has recorded that the value did not fit, so every retry of the request also ends up here. The transaction's
     idempotency record ensures that only one attempt is applied, and stores the previous value separately from the key.
     """
-    context.has_idempotency_record = False
     if context.service.wall_ms() - request_id.created_ms > RETENTION_MS:  # The log can outlive the idempotency record.
         raise failure_problem(Unknown(context.params.writes_needed, 0, (), None), "written")
     left_s = context.params.timeout_s - (monotonic() - context.started_s)
@@ -204,48 +222,30 @@ async def _resolve_preconditions(context: RequestContext, preconditions: Precond
 
 
 async def transact(
-    context: RequestContext,
-    edits: Sequence[tuple[bytes, AtomicOperation]],
-    fingerprints: Fingerprints | None,
-    locations: Sequence[JsonObject] = ({},),
-    timeout_s: float = inf,
-) -> tuple[list[OperationResult], TxnCompleted]:
-    """Run operations as one transaction, or replay its recorded outcome. Raises Problem if it is not applied.
+    context: RequestContext, edits: Edits, fingerprints: Fingerprints | None, timeout_s: float = inf
+) -> TxnCompleted:
+    """Run operations as one transaction, or replay its stored outcome. Raises Problem if it has no definite result.
 
-    Return the result of each operation, and the outcome of the transaction. `fingerprints` is None if the request needs
-    no idempotency record. `locations` has, for each operation, the fields that identify that operation in an error
-    response.
+    `fingerprints` is None if the request needs no idempotency record.
     """
     sessions.attach(context)
     is_optional = context.params.idempotency == "auto"
     keys.reject_weak_automatic_key(context)
-    params = context.params = context.params.at_strong_level(context.service.view.topology.majority)
+    context.params = context.params.at_strong_level(context.service.view.topology.majority)
+    needed = context.params.writes_needed
     idempotency_key = None if fingerprints is None else keys.idempotency_key_of(context, fingerprints)
-    outcome: TransactionOutcome
-    if context.is_replay_only:
-        outcome = await atomic_writes.read(context, min(key for key, _ in edits))
-    else:
-        too_large, sizes, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
-        began_s = monotonic()
-        recorded = await atomic_writes.read_if_likely_retry(context, edits) if idempotency_key else None
-        request = TransactionRequest(
-            edits,
-            params.writes_needed,
-            min(left_s, timeout_s) - (monotonic() - began_s),
-            idempotency_key,
-            rejection=too_large,
-            stored_sizes=sizes,
-        )
-        context.traced_keys = chain((key for key, _ in edits), request.record_keys)
-        outcome = recorded or await context.service.backend.transact(request)
-    if isinstance(outcome, TxnKeyReused):
-        assert fingerprints is not None
-        outcome = atomic_writes.replay(context, outcome, fingerprints, len(edits))
-    match outcome:
+    too_large, sizes, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
+    began_s = monotonic()
+    recorded = await atomic_writes.read_if_likely_retry(context, edits) if idempotency_key else None
+    left_s = min(left_s, timeout_s) - (monotonic() - began_s)
+    request = TransactionRequest(edits, needed, left_s, idempotency_key, rejection=too_large, stored_sizes=sizes)
+    context.traced_keys = chain((key for key, _ in edits), request.record_keys)
+    match recorded or await context.service.backend.transact(request):
+        case TxnKeyReused() as found:
+            return atomic_writes.replay(context, found, fingerprints, len(edits))
         case TxnCompleted(txn_result, replicas, is_replay):
             # List no more replicas than were required, so that every replay gets the same receipt.
-            completed = TxnCompleted(txn_result, replicas[: params.writes_needed], is_replay)
-            context.has_idempotency_record = True
+            return TxnCompleted(txn_result, replicas[:needed], is_replay)
         case NotYetSupported(members):
             reason = f"an older release is running on {', '.join(members)}"
             detail = f"Not supported yet: {reason}. Nothing was written. Upgrade all nodes first."
@@ -261,40 +261,34 @@ async def transact(
             )
         case failure:
             verb = outcome_verb(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
-            problem = failure_problem(
-                failure,
-                verb,
-                unknown_advice=keys.RETRY_WITH_SAME_KEY if idempotency_key else READ_BEFORE_RETRY,
-            )
+            advice = keys.RETRY_WITH_SAME_KEY if idempotency_key else READ_BEFORE_RETRY
+            problem = failure_problem(failure, verb, unknown_advice=advice)
             problem.receipt_header = _receipt(context, getattr(failure, "replicas", ()))
             raise problem
-    if isinstance(txn_result, OperationFailed):
-        raise _failure_of_operation(context, edits, txn_result, completed, locations[txn_result.index])
+
+
+def results_of(
+    context: RequestContext, edits: Edits, completed: TxnCompleted, locations: Sequence[JsonObject] = ({},)
+) -> list[OperationResult]:
+    """Return the result of each operation of a transaction. Raises Problem if a comparison or an operation failed.
+
+    `locations` has, for each operation, the fields that identify it in an error response.
+    """
+    context.idempotency.has_record = True
+    if isinstance(outcome := completed.result, OperationFailed):
+        reason, verb = outcome.reason, outcome_verb(edit for _, edit in edits)
+        problem = Problem.from_error(operation_error(edits[outcome.index][1], reason, verb))
+        problem.receipt_header = _receipt(context, completed.replicas)
+        problem.headers = REPLAYED * completed.is_replay
+        problem.fields = {**problem.fields, **locations[outcome.index]}
+        if isinstance(reason, Conflict) and reason.queue_ticket:
+            problem.fields["turn"] = reason.queue_ticket
+            context.exclude_from_latency()
+        raise problem
     if context.session is not None:
-        for (key, _), result in zip(edits, txn_result.results, strict=True):
+        for (key, _), result in zip(edits, outcome.results, strict=True):
             context.session.record(key, result.version)
-    return txn_result.results, completed
-
-
-def _failure_of_operation(
-    context: RequestContext,
-    edits: atomic_writes.Edits,
-    failed: OperationFailed,
-    completed: TxnCompleted,
-    location: JsonObject,
-) -> Problem:
-    """Build the error response for a transaction in which one comparison or operation failed."""
-    reason = failed.reason
-    problem = Problem.from_error(
-        operation_error(edits[failed.index][1], reason, outcome_verb(edit for _, edit in edits))
-    )
-    problem.receipt_header = _receipt(context, completed.replicas)
-    problem.headers = REPLAYED * completed.is_replay
-    if isinstance(reason, Conflict) and reason.queue_ticket:
-        location = location | {"turn": reason.queue_ticket}
-        context.has_waited = True
-    problem.fields = {**problem.fields, **location}
-    return problem
+    return outcome.results
 
 
 def success_headers(context: RequestContext, completed: TxnCompleted) -> str:

@@ -105,7 +105,7 @@ class _SharedRequest:
         inherited = CIMultiDict([(name, outer[name]) for name in _INHERITED_HEADERS if name in outer])
         parse_caches: dict[tuple[str, str | None], dict[Any, Any]] = {}
         # Admission control measures the latency of each call, so it must ignore the shared request.
-        context.has_waited = True
+        context.exclude_from_latency()
         self._running = len(calls)
         for index, call in enumerate(calls):
             headers = inherited.copy()

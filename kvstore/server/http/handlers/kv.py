@@ -254,14 +254,14 @@ class KeyHandlers:
         view = self._view
         if not isinstance(outcome, WriteOk):
             problem = key_problem(view, write, outcome)
-            context.has_idempotency_record = write.request_id is not None and isinstance(outcome, Conflict)
+            context.idempotency.has_record = write.request_id is not None and isinstance(outcome, Conflict)
             if isinstance(outcome, NodeOverloaded) and not write.condition.kind:
                 self._service.overload.hot_keys.record_rejection(write.key, outcome.retry_after_s, write.timeout_s)
             if isinstance(outcome, Conflict) and outcome.queue_ticket:
                 if len(context.client.queue_tickets) >= QUEUE_TICKETS_MAX:
                     context.client.queue_tickets.clear()
                 context.client.queue_tickets[write.key] = outcome.queue_ticket
-                context.has_waited = True
+                context.exclude_from_latency()
                 problem.fields = {**problem.fields, "turn": outcome.queue_ticket}
             raise problem
         if context.session is not None:

@@ -60,9 +60,8 @@ async def count_keys(context: RequestContext) -> Response:
     """Respond with the number of keys that start with the requested prefix."""
     params = context.params
     page = await _paced_page(context, params.limit)
-    context.has_waited = (
-        context.has_waited or not params.limit
-    )  # A long count does not show that the node is overloaded.
+    if not params.limit:  # A long count does not show that the node is overloaded.
+        context.exclude_from_latency()
     continuation = {} if page.next_after is None else {"next": page.next_after.decode()}
     receipt = batch_receipt(context.service.view, params.level)
     return json_response({"count": page.count, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")

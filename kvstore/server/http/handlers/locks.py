@@ -98,10 +98,11 @@ class LeaseHandlers:
         body = await context.read_json(lock_bodies.LOCK_BODY_BYTES_MAX, self.parse)
         token = lock_bodies.new_token(context.request.headers)
         lock_request = LockRequest(body.owner, token_digest(token), body.ttl_ms, body.permits)
-        context.has_waited = body.wait_s > 0
-        if context.has_waited and context.is_call:
+        if may_wait := body.wait_s > 0:
+            context.exclude_from_latency()
+        if may_wait and context.is_call:
             raise invalid_parameter("wait", "a sub-request of /v1/calls cannot wait for a lock; send it separately")
-        with track_client(cast(ServerConnection, context.client.connection), context.has_waited) as client:
+        with track_client(cast(ServerConnection, context.client.connection), may_wait) as client:
             outcome = await self._acquire_and_measure(context, lock_request, body.wait_s, client)
             try:
                 if not client.is_connected:

@@ -229,7 +229,7 @@ async def _read_body(context: RequestContext, body_type: type[T]) -> T:
             require_json(context.request.headers)
         return decode_strictly(body or b"{}", body_type)
 
-    context.has_waited = True  # it waits for other nodes, so its latency says nothing about this node's load
+    context.exclude_from_latency()  # it waits for other nodes, so its latency says nothing about this node's load
     return await context.read_json(BODY_BYTES_MAX, parse)
 
 

@@ -100,7 +100,7 @@ class _PrefixScan:
                 self._resize_pages(len(sizes), asyncio.get_running_loop().time() - began_s)
                 if not self._has_time():
                     return
-                context.has_waited = True  # a scan of several pages is slow without the node being overloaded
+                context.exclude_from_latency()  # a scan of several pages is slow without the node being overloaded
                 page = await reading
             finally:
                 reading.cancel()

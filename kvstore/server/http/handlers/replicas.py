@@ -56,7 +56,7 @@ async def show_values(context: RequestContext) -> Response:
 def _inspector(context: RequestContext) -> ReplicaInspector:
     if not context.service.view.topology.epoch:
         raise Problem("quorum-unavailable", "Not a cluster member: this node has no replicas to show. Use a member.")
-    context.has_waited = True  # it waits for the slowest replica, which says nothing about this node's load
+    context.exclude_from_latency()  # it waits for the slowest replica, which says nothing about this node's load
     return context.service.backend.copies
 
 

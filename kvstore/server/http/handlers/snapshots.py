@@ -61,7 +61,7 @@ async def take(context: RequestContext) -> Response:
 async def read(context: RequestContext) -> Response:
     """Handle POST /v1/snapshots/{name}: respond with the next page of the snapshot, and say what the page omits."""
     cursor = await context.read_json(SMALL_BODY_BYTES_MAX, lambda body: decode_strictly(body, SnapshotPageBody))
-    context.has_waited = True
+    context.exclude_from_latency()
     bulk = context.service.overload.bulk
     keys = BUSY_PAGE_KEYS if bulk.is_busy else PAGE_KEYS
     with _snapshot_errors():
@@ -126,7 +126,7 @@ async def restore(context: RequestContext) -> Response:
     part = await context.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, RestorePart))
     rows = _validate_part(part, limit)
     context.audit_entries = [{"restored": len(part.entries)}]
-    context.has_waited = True
+    context.exclude_from_latency()
     try:
         await backend.restoring.restore_part(part)
         if rows:
@@ -146,7 +146,7 @@ async def restore(context: RequestContext) -> Response:
 async def accept_partial(context: RequestContext) -> Response:
     """Handle POST /v1/restore/accept-partial: end an unfinished restore, and serve the data restored so far."""
     await context.read_body(SMALL_BODY_BYTES_MAX)
-    context.has_waited = True
+    context.exclude_from_latency()
     try:
         return json_response({"accepted": await context.service.backend.restoring.accept_partial()})
     except (TooFewReplicas, NotChanged):

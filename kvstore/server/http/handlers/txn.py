@@ -8,21 +8,31 @@ from __future__ import annotations
 from msgspec import UNSET
 
 from kvstore.api import validation
-from kvstore.api.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE, VALUE_BYTES_CEILING
 from kvstore.api.operation_json import TxnBody, TxnComparison, TxnOperation
 from kvstore.api.size_limits import bytes_sent, check_sent
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
 from kvstore.cluster.model.requests import ALWAYS
+from kvstore.cluster.transactions.outcomes import TxnCompleted
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.permissions import Permission
-from kvstore.server.http.handlers.atomic_operations import JsonObject, result_fields, success_headers, transact
+from kvstore.server.http.handlers.atomic_operations import (
+    JsonObject,
+    result_fields,
+    results_of,
+    success_headers,
+    transact,
+)
 from kvstore.server.http.handlers.operation_fields import parse_condition, parse_fence_field, parse_value, reject_fields
 from kvstore.server.http.idempotency import atomic_writes
+from kvstore.server.http.idempotency.atomic_writes import Edits
+from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import parse_ttl
+from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
@@ -92,32 +102,42 @@ def _parse_action(
 async def post_txn(context: RequestContext) -> Response:
     """Run a transaction, and respond with one result for each operation. Comparisons have no result."""
     validation.require_strong("transaction", context.params.level, "written")
-    reject_conditions(context.request.headers)
-    edits, locations = _parse_body(context, await context.read_body(BATCH_BODY_BYTES_MAX))
-    results, completed = await transact(
-        context, edits, atomic_writes.fingerprints_of_transaction(context, edits), locations
-    )
+    edits, locations = await _parse_request(context, context.service.value_bytes_max)
+    completed = await transact(context, edits, atomic_writes.fingerprints_of_transaction(context, edits))
+    return _response(context, edits, locations, completed)
+
+
+async def look_up_txn(context: RequestContext) -> Replay:
+    """Find the stored response to a transaction. Its values may be as large as any node allows."""
+    edits, locations = await _parse_request(context, VALUE_BYTES_CEILING)
+    fingerprints = atomic_writes.fingerprints_of_transaction(context, edits)
+    sessions.attach(context)
+    found = await atomic_writes.read(context, min(key for key, _ in edits))
+    return lambda: _response(context, edits, locations, atomic_writes.replay(context, found, fingerprints, len(edits)))
+
+
+def _response(context: RequestContext, edits: Edits, locations: list[JsonObject], completed: TxnCompleted) -> Response:
+    results = results_of(context, edits, completed, locations)
     reported = [
-        result_fields(*element, result)
-        for element, result in zip(edits, results, strict=True)
-        if element[1].action is not None
+        result_fields(*pair, result) for pair, result in zip(edits, results, strict=True) if pair[1].action is not None
     ]
     return json_response({"results": reported}, headers=success_headers(context, completed))
 
 
-def _parse_body(context: RequestContext, body: bytes) -> tuple[list[tuple[bytes, AtomicOperation]], list[JsonObject]]:
+async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple[Edits, list[JsonObject]]:
     """Validate and authorise a transaction. Return its comparisons and operations, each with its index for errors.
 
     The decoded JSON is not kept after this function returns, because it holds a second copy of all values.
     """
-    txn = decode_strictly(body, TxnBody)
+    reject_conditions(context.request.headers)
+    txn = decode_strictly(await context.read_body(BATCH_BODY_BYTES_MAX), TxnBody)
     elements: list[TxnComparison | TxnOperation] = [*txn.compare, *txn.operations]
     validation.operations(len(elements))
     locations: list[JsonObject] = [
         {"compare": position, "key": element.key} for position, element in enumerate(txn.compare)
     ]
     locations += [{"operation": position, "key": element.key} for position, element in enumerate(txn.operations)]
-    edits = [_parse_element(context, element, position) for element, position in zip(elements, locations, strict=True)]
+    edits = [_parse_element(element, at, value_bytes_max) for element, at in zip(elements, locations, strict=True)]
     validation.transaction(edits)
     check_sent(bytes_sent(edit for _, edit in edits))
     names = ["compare"] * len(txn.compare) + [operation.op for operation in txn.operations]
@@ -133,7 +153,7 @@ def _parse_body(context: RequestContext, body: bytes) -> tuple[list[tuple[bytes,
 
 
 def _parse_element(
-    context: RequestContext, element: TxnComparison | TxnOperation, location: JsonObject
+    element: TxnComparison | TxnOperation, location: JsonObject, value_bytes_max: int
 ) -> tuple[bytes, AtomicOperation]:
     """Parse one comparison or operation of a transaction, and return its key and its internal form.
 
@@ -142,8 +162,8 @@ def _parse_element(
     try:
         key = validation.key(element.key.encode())
         if isinstance(element, TxnComparison):
-            return key, _parse_comparison(element, context.value_bytes_max)
-        return key, _parse_operation(element, context.value_bytes_max)
+            return key, _parse_comparison(element, value_bytes_max)
+        return key, _parse_operation(element, value_bytes_max)
     except KvstoreError as error:
         raise Problem(error.code, error.detail, **error.fields, **location) from None
 

@@ -70,13 +70,11 @@ async def read(context: RequestContext, first_key: bytes) -> TxnKeyReused:
 
     Raises NoRecord or RecordUnreadable.
     """
-    found = await read_record(
-        context,
-        keys.idempotency_key_of(context).record_key(first_key, context.service.view.topology.partitions),
-    )
+    record_key = keys.idempotency_key_of(context).record_key(first_key, context.service.view.topology.partitions)
+    found = await read_record(context, record_key)
     if (stored := txn_record_of(found.record).outcome) is None:  # the record lists only aborted attempts
         raise NoRecord
-    context.has_idempotency_record = True
+    context.idempotency.has_record = True
     return TxnKeyReused(stored, found.replicas)
 
 
@@ -97,20 +95,18 @@ async def read_if_likely_retry(context: RequestContext, edits: Edits) -> TxnKeyR
         return None
 
 
-def replay(context: RequestContext, found: TxnKeyReused, fingerprints: Fingerprints, edit_count: int) -> TxnCompleted:
-    """Return the stored outcome if it belongs to this request. Raises Problem if the idempotency key was reused."""
+def replay(context: RequestContext, found: TxnKeyReused, fingerprints: Fingerprints | None, count: int) -> TxnCompleted:
+    """Return the stored outcome if it belongs to this request, which has `count` operations.
+
+    Raises Problem if the idempotency key was reused.
+    """
+    assert fingerprints is not None
     stored = found.stored_outcome
-    txn_result = found.stored_outcome.result
-    context.has_idempotency_record = True
-    context.is_fingerprint_compared = True
     match = fingerprints.match(stored.versioned_fingerprint, stored.fingerprint)
     if match is FingerprintMatch.SAME:
-        return TxnCompleted(txn_result, found.replicas, is_replay=True)
-    if (
-        match is FingerprintMatch.UNSURE
-        and isinstance(txn_result, TxnApplied)
-        and len(txn_result.results) == edit_count
-    ):
+        return TxnCompleted(stored.result, found.replicas[: context.params.writes_needed], is_replay=True)
+    is_same_shape = isinstance(stored.result, TxnApplied) and len(stored.result.results) == count
+    if match is FingerprintMatch.UNSURE and is_same_shape:
         error = incomparable_record_error()
         raise Problem(error.code, error.detail, outcome="unknown")
     raise idempotency_key_reused()

@@ -33,7 +33,7 @@ from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.errors import KvstoreError
 from kvstore.server.http.backend import MemberState, await_outcome
 from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, reject_weak_automatic_key
-from kvstore.server.http.idempotency.replays import Handler, read_record
+from kvstore.server.http.idempotency.replays import Handler, Replay, read_record
 from kvstore.server.http.parsing.conditions import IF_ABSENT
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem
@@ -90,11 +90,9 @@ def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
     async def serve_once(context: RequestContext) -> Response:
         if not has_key(context) or context.request.method in ("GET", "HEAD"):
             return await serve(context)
-        context.body = await context.read_body(body_bytes_max)
+        body = context.body = await context.read_body(body_bytes_max)
         reject_weak_automatic_key(context)
-        run = _IdempotentRun(context, _fingerprints_of(context, context.body))
-        if context.is_replay_only:
-            return await run.replay()
+        run = _IdempotentRun(context, body)
         if context.request.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
             await context.service.budget.reserve_key(context, run.key)
             if context.params.idempotency == "auto":
@@ -105,6 +103,12 @@ def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
             bulk_runs.discard(run)
 
     return serve_once
+
+
+async def look_up_recorded(body_bytes_max: int, context: RequestContext) -> Replay:
+    """Find the stored response to a request whose handler is wrapped in idempotent()."""
+    run = _IdempotentRun(context, await context.read_body(body_bytes_max))
+    return partial(run.replay, await read_record(context, run.key))
 
 
 def _fingerprints_of(context: RequestContext, body: bytes) -> Fingerprints:
@@ -122,15 +126,12 @@ def _fingerprints_of(context: RequestContext, body: bytes) -> Fingerprints:
 class _IdempotentRun:
     """Runs a request at most once: reserves its idempotency key, runs it, and stores the response for retries."""
 
-    def __init__(self, context: RequestContext, fingerprints: Fingerprints) -> None:
+    def __init__(self, context: RequestContext, body: bytes) -> None:
         self._context = context
-        self._fingerprints = fingerprints
+        self._fingerprints = fingerprints = _fingerprints_of(context, body)
         self._backend = context.service.backend
-        self.key = (
-            REGISTER_PREFIX
-            + b"answer/"
-            + blake2b(idempotency_key_of(context).name, digest_size=16).hexdigest().encode()
-        )
+        digest = blake2b(idempotency_key_of(context).name, digest_size=16).hexdigest()
+        self.key = REGISTER_PREFIX + b"answer/" + digest.encode()
         context.traced_keys = (self.key,)
         run_id = secrets.token_bytes(8) + b"".join(self._node_ids("self"))
         self._running = _ResponseRecord(fingerprints.legacy, run_id, versioned_fingerprint=fingerprints.versioned)
@@ -138,16 +139,10 @@ class _IdempotentRun:
         self._is_sole_writer = context.params.idempotency == "auto"
         """True while this seems to be the only attempt. Only a retry has the same generated key."""
 
-    async def replay(self) -> Response:
-        """Return the response that is stored for the request's idempotency key, without writing anything.
-
-        Raises Problem, NoRecord or RecordUnreadable.
-        """
-        record = (await read_record(self._context, self.key)).record
-        assert record is not None
-        self._context.has_idempotency_record = True
-        self._context.is_fingerprint_compared = True
-        if (response := self._response_in(msgpack.decode(record.value or b"", type=_ResponseRecord))) is None:
+    def replay(self, found: requests.ReadOk) -> Response:
+        """Return the response in the idempotency record that a lookup has found. Raises Problem."""
+        assert found.record is not None
+        if (response := self._response_in(msgpack.decode(found.record.value or b"", type=_ResponseRecord))) is None:
             raise _still_running()
         return response
 
@@ -177,7 +172,7 @@ class _IdempotentRun:
             entry = (await self._read())[0] or running
             if (response := self._response_in(entry)) is not None:
                 return response
-            context.has_waited = True
+            context.exclude_from_latency()
             if entry.run_id[8:] in down_nodes:
                 detail = (
                     "Outcome unknown: the node that ran the first request with this Idempotency-Key is unreachable. "

@@ -3,8 +3,9 @@
 Some rejections depend on the node's settings or state: the value size limit, the default consistency level, the number
 of replicas, a full disk. The first attempt may have succeeded at another node, or before a restart.
 
-So a rejected request with an Idempotency-Key runs a second time without those checks. That run writes nothing and only
-looks up the stored response. If there is none, the client gets the rejection.
+So the node looks for a stored response before it rejects a request with an Idempotency-Key. Each route has a lookup
+function for this purpose, which parses the request and reads its idempotency record, and never calls the handler. If
+there is no record, the client gets the rejection.
 """
 
 from __future__ import annotations
@@ -30,6 +31,14 @@ _TEMPORARY = _BUSY | {"disk-full", "not-yet-supported"}
 _PERSISTENT = frozenset({"too-large", "needs-strong", "quorum-too-small", "quorum-too-large", "bad-fence", "fenced"})
 
 Handler = Callable[[RequestContext], Awaitable[Response]]
+Replay = Callable[[], Response]
+"""Compares a request with the record that was found for it, and returns the stored response. Raises Problem if the
+record holds an error, is unfinished, or belongs to a different request.
+"""
+Lookup = Callable[[RequestContext], Awaitable[Replay]]
+"""Parses a request without the node's own limits, and reads its idempotency record. Raises NoRecord, RecordUnreadable,
+or a KvstoreError if the request is invalid.
+"""
 
 
 class NoRecord(Exception):
@@ -40,14 +49,11 @@ class RecordUnreadable(Exception):
     """The idempotency record could not be read from a quorum."""
 
 
-def replaying(serve: Handler) -> Callable[[RequestContext, KvstoreError], Awaitable[Response]]:
-    """Return a function that gives a rejected retry the stored response of its first attempt, or else the rejection.
-
-    While `context.is_replay_only` is set, the handler `serve` must call read_record() and must write nothing.
-    """
+def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Awaitable[Response]]:
+    """Return a function that gives a rejected retry the stored response of its first attempt, or else the rejection."""
 
     async def replay(context: RequestContext, rejection: KvstoreError) -> Response:
-        if context.has_idempotency_record or not (
+        if context.idempotency.has_record or not (
             rejection.code in _TEMPORARY or rejection.code in _PERSISTENT or _rejects_idempotency_key(rejection)
         ):
             raise rejection
@@ -67,21 +73,18 @@ def replaying(serve: Handler) -> Callable[[RequestContext, KvstoreError], Awaita
         is_automatic = context.params.idempotency == "auto"
         if is_automatic and rejection.code in _BUSY:
             raise rejection
-        context.has_waited = True
+        context.exclude_from_latency()
         try:
-            response = await serve(context)
+            stored_response = await look_up(context)
         except NoRecord:
             raise rejection from None
         except RecordUnreadable:
-            if is_automatic and not context.has_idempotency_record:
+            if is_automatic:
                 raise rejection from None
-            raise warn_of_earlier_attempt(
-                rejection, is_unknown=context.has_idempotency_record or rejection.code not in _TEMPORARY
-            ) from None
+            raise warn_of_earlier_attempt(rejection, is_unknown=rejection.code not in _TEMPORARY) from None
         except KvstoreError as error:
-            if context.is_fingerprint_compared:
-                raise
-            raise (warn_of_earlier_attempt(rejection) if context.has_idempotency_record else rejection) from error
+            raise (warn_of_earlier_attempt(rejection) if context.idempotency.has_record else rejection) from error
+        response = stored_response()
         if lacks_replicas:
             raise warn_of_earlier_attempt(rejection)
         return response

@@ -7,13 +7,12 @@ import re
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any, Protocol, TypeGuard, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from aiohttp import web
 from multidict import istr
 
-from kvstore.api import request_ids, sessions
-from kvstore.api.limits import VALUE_BYTES_CEILING
+from kvstore.api import sessions
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.runtime.byte_pool import Reservation
 from kvstore.errors import KvstoreError
@@ -24,6 +23,7 @@ from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams, QueryParser
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_problem, unexpected_error_problem
+from kvstore.server.http.pipeline.retries import IdempotencyState
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest, Headers
 from kvstore.server.http.responses.problems import Problem, warn_of_earlier_attempt
@@ -103,11 +103,10 @@ class RequestOwner(Protocol):
 class RequestContext:
     """The state of one request from its arrival to its response. Handlers use it to read the body and to respond."""
 
-    __slots__ = ("_dispatcher", "_on_response", "_received_s", "_reservation", "admission", "audit_entries", "body",
-                 "body_bytes", "caller", "client", "ended_s", "has_idempotency_record", "has_waited", "is_call",
-                 "is_fingerprint_compared", "is_replay_only", "level", "name", "params", "parse_cache", "query",
-                 "request", "request_id", "route", "session", "started_s", "token_refresh_succeeded",
-                 "traced_keys")  # fmt: skip
+    __slots__ = ("_dispatcher", "_idempotency", "_on_response", "_received_s", "_reservation", "admission",
+                 "audit_entries", "body", "body_bytes", "caller", "client", "counts_as_latency", "ended_s", "is_call",
+                 "level", "name", "params", "parse_cache", "query", "request", "request_id", "route", "session",
+                 "started_s", "token_refresh_succeeded", "traced_keys")  # fmt: skip
 
     name: Any
     """The decoded key or name in the path. The dispatcher sets it only for routes that have `parse_name`."""
@@ -148,21 +147,15 @@ class RequestContext:
         self._received_s: float | None = None
         self.level = ""
         """The consistency level of the request, or empty if its route has none."""
-        self.has_waited = False
-        """True if the request waited on purpose, for example for a lock. Its duration is not counted as latency."""
+        self.counts_as_latency = True
+        """Whether the request's duration is a measure of the node's load. Only exclude_from_latency() changes it."""
         self.body_bytes = 0
         """The size of this request's body, as counted against the node's memory limit for request bodies."""
         self.body: bytes | None = None
         """The request body, if it arrived before the handler asked for it, or if it is kept to look up the request's
         idempotency key later.
         """
-        self.is_replay_only = False
-        """True if the request may only return the response stored for its idempotency key, and must not write anything.
-        """
-        self.has_idempotency_record = False
-        """True once a record of an earlier request with the same idempotency key has been found."""
-        self.is_fingerprint_compared = False
-        """True once the request has been checked to be the same as the earlier request with its idempotency key."""
+        self._idempotency: IdempotencyState | None = None
         self.is_call = False
         """True for a sub-request of `POST /v1/calls`, which has no connection of its own."""
         self.session: sessions.SessionVersions | None = None
@@ -178,12 +171,11 @@ class RequestContext:
         return self._dispatcher.service
 
     @property
-    def value_bytes_max(self) -> int:
-        """The size limit of a value in the request.
-
-        While a retry only looks up its stored response, the limit is the highest that any node can have.
-        """
-        return VALUE_BYTES_CEILING if self.is_replay_only else self.service.value_bytes_max
+    def idempotency(self) -> IdempotencyState:
+        """What the node knows about earlier attempts. It is created on first use, to keep plain requests cheap."""
+        if self._idempotency is None:
+            self._idempotency = IdempotencyState(self.request)
+        return self._idempotency
 
     @property
     def aiohttp_request(self) -> web.BaseRequest:
@@ -209,6 +201,13 @@ class RequestContext:
         """Run one sub-request of this `POST /v1/calls` request, as a separate request from the same client."""
         self._dispatcher.dispatch_call(request, body, self.client, on_response)
 
+    def exclude_from_latency(self) -> None:
+        """Hide the request's duration from admission control, the latency metrics and the log of slow requests.
+
+        Call this method if the request takes long for a reason other than load, such as a wait for a lock.
+        """
+        self.counts_as_latency = False
+
     def reauthenticate(self) -> None:
         """Check the request's access token again, because it may have been revoked during a wait. Raises Problem."""
         if (access := self.service.access) is not None:
@@ -228,7 +227,7 @@ class RequestContext:
         body = await self._dispatcher.bodies.read(self.aiohttp_request, limit)
         self.body_bytes = len(body)
         if IDEMPOTENCY_KEY in self.request.headers:
-            if self.is_replay_only and len(body) != self.aiohttp_request.content.total_bytes:
+            if len(body) != self.aiohttp_request.content.total_bytes:
                 raise Problem(
                     "bad-request",
                     "Incomplete request body: the node discarded part of it when it rejected the request.",
@@ -294,8 +293,8 @@ class RequestContext:
             except Exception as error:
                 if isinstance(error, ConnectionError) and self._is_disconnected:
                     self._abandon()
-                elif self.may_replay(error):
-                    self.run_in_task(self.replay(error))
+                elif (replay := self.begin_replay(error)) is not None:
+                    self.run_in_task(replay)
                 else:
                     self.send(self.error_response(error))
 
@@ -326,7 +325,7 @@ class RequestContext:
                 self._reservation.release()
         if self._received_s is not None and self.admission is not None:
             took_s = self._dispatcher.clock() - self._received_s
-            is_measurable = response is not None and not self.has_waited
+            is_measurable = response is not None and self.counts_as_latency
             status = 0 if response is None else response.status
             self.admission.end(took_s, is_measurable and status < 500, is_measurable and status == DEADLINE_EXCEEDED)
         self._dispatcher.finish(self, response)
@@ -340,49 +339,22 @@ class RequestContext:
             error.__traceback__ = None
         else:
             problem = unexpected_error_problem(error, request, self.request_id)
-        is_final = (
-            self.has_idempotency_record
-            or problem.explicit_outcome == "unknown"
-            or problem.code == "idempotency-key-reused"
-        )
-        if not is_final and self.may_be_unannounced_retry:
+        is_final = problem.explicit_outcome == "unknown" or problem.code == "idempotency-key-reused"
+        if self.idempotency.may_be_unannounced_retry and not (is_final or self.idempotency.has_record):
             problem = warn_of_earlier_attempt(problem)
         if self.route is not None and not self.level and request.raw_path.startswith(PATHS_WITH_RECEIPT):
             self.level = self.route.query_parser.requested_level(self.query)
         view = self._dispatcher.service.view
         return render_problem(problem, view, request.method, request.raw_path, self.request_id, self.level)
 
-    # -- Retried requests --------------------------------------------------------------------------------------------
+    def begin_replay(self, error: Exception) -> Awaitable[Response] | None:
+        """Start to look for the stored response of a request that failed with `error`, or return None if it has none.
 
-    @property
-    def _idempotency_key_is_request_id(self) -> bool:
-        return self.request.headers.get(IDEMPOTENCY_KEY, "").lstrip('"').startswith(request_ids.PREFIX)
-
-    @property
-    def may_be_unannounced_retry(self) -> bool:
-        """True if this write may be a retry, so that an error response must not claim that the write was "not applied".
-
-        This concerns a write whose Idempotency-Key is a request id generated by the Python client. With
-        `idempotency=logged`, the client library keeps track of earlier attempts itself. Without that parameter, the
-        caller has taken the id from a write with an unknown outcome. Only the result stored with the written key can
-        then tell whether the write was applied.
+        The result raises the error if the lookup finds no response.
         """
-        if not self._idempotency_key_is_request_id or self.request.method in ("GET", "HEAD", "OPTIONS"):
-            return False
-        return f"idempotency={request_ids.LOGGED}" not in self.request.raw_path.partition("?")[2].split("&")
-
-    def may_replay(self, error: Exception) -> TypeGuard[KvstoreError]:
-        """Return whether to look for a response stored under the request's idempotency key before sending an error."""
-        if self.is_replay_only or self.route is None or self.route.replay is None:
-            return False
-        if self._idempotency_key_is_request_id:
-            return False  # The result is in the key's request log, which only a Paxos proposal can read reliably.
-        is_rejection = isinstance(error, KvstoreError) and not isinstance(error, InvalidToken)
-        return is_rejection and IDEMPOTENCY_KEY in self.request.headers and self.request.method not in ("GET", "HEAD")
-
-    def replay(self, rejection: KvstoreError) -> Awaitable[Response]:
-        """Return the response that is recorded for the request's idempotency key, or raise `rejection` if none is."""
-        assert self.route is not None
-        assert self.route.replay is not None
-        self.is_replay_only = True
-        return self.route.replay(self, rejection)
+        if self.route is None or self.route.replay is None or not self.idempotency.may_look_up:
+            return None
+        if not isinstance(error, KvstoreError) or isinstance(error, InvalidToken):
+            return None
+        self.idempotency.may_look_up = False
+        return self.route.replay(self, error)

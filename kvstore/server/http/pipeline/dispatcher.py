@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from http import HTTPStatus
 from time import monotonic
@@ -23,7 +23,6 @@ from kvstore.api.paths import KEYS
 from kvstore.cluster.admission.controller import SHORT_QUEUE
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
-from kvstore.errors import KvstoreError
 from kvstore.server.auth.keyring import AUTH_DISABLED, UNAUTHENTICATED
 from kvstore.server.http.access.authorization import TokenRefreshNeeded
 from kvstore.server.http.access.guard import RequestGuard, to_origin_form
@@ -177,9 +176,9 @@ class Dispatcher:
         except TokenRefreshNeeded as needed:
             needed.refresh.add_done_callback(partial(self._start, context, body))
         except Exception as error:
-            if context.may_replay(error):
+            if (replay := context.begin_replay(error)) is not None:
                 context.body = body
-                context.run_in_task(context.replay(error))
+                context.run_in_task(replay)
             else:
                 self._rejections.reject(context, error)
 
@@ -192,7 +191,7 @@ class Dispatcher:
             self, request, {}, client, lambda response: None if result.done() else result.set_result(response)
         )
         try:
-            await self._serve(context, request)
+            await self._serve(context, self._admit_and_handle(context))
             response = await result
         except BaseException:  # The client has disconnected, or the node is shutting down.
             context.end(None)
@@ -205,34 +204,28 @@ class Dispatcher:
             response.keep_alive = False
         return response
 
-    async def _serve(self, context: RequestContext, request: web.BaseRequest) -> None:
+    async def _serve(self, context: RequestContext, work: Awaitable[Response | None]) -> None:
+        """Send the response or the error that `work` ends with. `work` is the request's handler, or a replay."""
         try:
-            request = to_origin_form(request, self.service.scheme)
-            context.request = request
-            route = self.admit(context, request)
-            if request.content.is_eof():
-                context.mark_received()
-            response = await route.serve(context)
-            if response is not None:
+            if (response := await work) is not None:
                 context.send(response)
         except TokenRefreshNeeded as needed:
             context.token_refresh_succeeded = await needed.refresh
-            await self._serve(context, request)
+            await self._serve(context, self._admit_and_handle(context))
         except Exception as error:
-            if isinstance(error, ConnectionError) and request.transport is None:
+            if isinstance(error, ConnectionError) and context.aiohttp_request.transport is None:
                 raise  # The client has disconnected. An error on any other connection is an internal error.
-            if context.may_replay(error):
-                await self._replay(context, request, error)
+            if (replay := context.begin_replay(error)) is not None:
+                await self._serve(context, replay)
             else:
                 self._rejections.reject(context, error)
 
-    async def _replay(self, context: RequestContext, request: web.BaseRequest, rejection: KvstoreError) -> None:
-        try:
-            context.send(await context.replay(rejection))
-        except Exception as error:
-            if isinstance(error, ConnectionError) and request.transport is None:
-                raise
-            self._rejections.reject(context, error)
+    async def _admit_and_handle(self, context: RequestContext) -> Response | None:
+        request = context.request = to_origin_form(context.aiohttp_request, self.service.scheme)
+        route = self.admit(context, request)
+        if request.content.is_eof():
+            context.mark_received()
+        return await route.serve(context)
 
     def respond_to_malformed(self, error: BaseException | None, data: bytes) -> Response:
         """Return the response to bytes that aiohttp could not parse as a request. `data` is the last bytes received."""
@@ -277,7 +270,8 @@ class Dispatcher:
                 self.last_data_request_s = self.clock()
         context.ended_s = self.clock()
         took_s = context.ended_s - context.started_s
-        self._metrics.count_request(request.method, context.level, status, None if context.has_waited else took_s)
+        latency_s = took_s if context.counts_as_latency else None
+        self._metrics.count_request(request.method, context.level, status, latency_s)
         if self._observer is not None and took_s >= self._observer.threshold_s:
             call_safely(self._observer.request_finished, context, response)
         if self._log_requests:

@@ -86,7 +86,7 @@ class RejectionSender:
         request = context.request
         path, _, query = request.raw_path.partition("?")
         receipt = rejection_receipt(self._view, "") if path.startswith(PATHS_WITH_RECEIPT) else ""
-        if context.may_be_unannounced_retry:
+        if context.idempotency.may_be_unannounced_retry:
             response = context.error_response(overloaded(OVERLOADED_DETAIL, max(1.0, rejection.wait_s)))
         else:
             response = rejection.response(request.method, receipt, context.request_id)
@@ -102,7 +102,7 @@ class RejectionSender:
 
     def _send_later(self, context: RequestContext, response: Response, delay_s: float) -> None:
         self._overload.rejection_delay.delayed_count += 1
-        context.has_waited = True
+        context.exclude_from_latency()
         asyncio.get_running_loop().call_later(delay_s, self._send_delayed, context, response)
 
     def _send_delayed(self, context: RequestContext, response: Response) -> None:
