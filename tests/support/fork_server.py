@@ -16,6 +16,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from typing import Any, NoReturn
 
 import kvstore.cli
@@ -69,7 +70,15 @@ def run_command(request: dict[str, Any], streams: list[int]) -> int:
     os.environ.update(request["environment"])
     os.chdir(request["directory"])
     sys.argv = ["kvstore", *request["arguments"]]
+    if offset_ns := int(os.environ.get("WALL_CLOCK_OFFSET_NS", "0")):
+        shift_wall_clock(offset_ns)
     return kvstore.cli.main.main()
+
+
+def shift_wall_clock(offset_ns: int) -> None:
+    real_time_ns = time.time_ns
+    time.time_ns = lambda: real_time_ns() + offset_ns
+    time.time = lambda: time.time_ns() / 1e9
 
 
 def exit_quickly(exit_code: int) -> NoReturn:

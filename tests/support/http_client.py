@@ -5,9 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import re
+import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -71,9 +73,10 @@ class HttpResponse:
 class Client:
     """One HTTP connection to the node at HOST:PORT, opened on demand. The client is not thread-safe."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, tls: ssl.SSLContext | None = None) -> None:
         host, _, port = address.rpartition(":")
-        self._connection = http.client.HTTPConnection(host, int(port), timeout=RESPONSE_TIMEOUT_S)
+        connect = partial(http.client.HTTPSConnection, context=tls) if tls else http.client.HTTPConnection
+        self._connection = connect(host, int(port), timeout=RESPONSE_TIMEOUT_S)
 
     def call(
         self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] | None = None

@@ -10,6 +10,9 @@ from __future__ import annotations
 import fcntl
 import os
 import tempfile
+import time
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO
 
@@ -20,6 +23,8 @@ BLOCK = 200
 # The kernel's ephemeral ports start at 32768.
 FIRST = 14_000
 END = 32_000
+FIXED_BLOCKS = (17_800, 25_800)
+"""The blocks with the peer ports that are stored in the data directories of tests/contracts/released."""
 
 
 class PortBlock:
@@ -33,11 +38,29 @@ class PortBlock:
         self._lock.close()
 
 
-def _claim() -> tuple[IO[bytes], int]:
+@contextmanager
+def fixed_ports(ports: Collection[int]) -> Iterator[None]:
+    """Reserve ports from FIXED_BLOCKS for the duration of the `with` block. Wait while another test has them."""
+    with ExitStack() as locks:
+        for port in sorted(ports):
+            assert port - port % BLOCK in FIXED_BLOCKS
+            fcntl.flock(locks.enter_context(_lock_file(port)), fcntl.LOCK_EX)
+        while not all(is_free("127.0.0.1", port) for port in ports):  # The nodes of a killed run may still be exiting.
+            time.sleep(0.1)
+        yield
+
+
+def _lock_file(port: int) -> IO[bytes]:
     directory = Path(tempfile.gettempdir()) / f"kvstore-test-ports-{os.getuid()}"
     directory.mkdir(exist_ok=True)
+    return (directory / str(port)).open("wb")
+
+
+def _claim() -> tuple[IO[bytes], int]:
     for base in range(FIRST, END, BLOCK):
-        lock = (directory / str(base)).open("wb")
+        if base in FIXED_BLOCKS:
+            continue
+        lock = _lock_file(base)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -6,7 +6,6 @@ add one.
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 
 import msgspec
@@ -15,14 +14,13 @@ import pytest
 from kvstore.cluster.membership.topology import decode_topology, encode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
 from tests.contracts.formats.make_sample import HERE, Sample, read_sample
+from tests.support.archives import extract
 
 
 @pytest.mark.parametrize("archive", sorted(HERE.glob("*.tar.xz")), ids=lambda path: path.name.partition(".")[0])
 def test_sample_from_an_earlier_release_is_read_unchanged(archive: Path, tmp_path: Path) -> None:
     """Nodes compare checksums of the encoded topology, so encoding the topology again must give the same bytes."""
-    with tarfile.open(archive) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no data_filter.
-        files.extractall(tmp_path)
+    extract(archive, tmp_path)
     (root,) = tmp_path.iterdir()
     expected = msgspec.msgpack.decode((root / "expected.msgpack").read_bytes(), type=Sample)
     assert len(expected.states) > 30 < len(expected.entries)

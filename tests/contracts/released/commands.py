@@ -1,0 +1,130 @@
+"""Runs the commands that a release had, and collects the facts about their output and exit codes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from tests.contracts.released.facts import command_facts, json_facts
+from tests.contracts.released.pins import Facts
+from tests.support.cli_runner import Cli, CommandResult
+from tests.support.cluster_harness import kvstore_command
+from tests.support.scripted_node import reserve_unreachable_url
+
+
+class Recorder:
+    """Runs commands, and records the facts about each result under the command line."""
+
+    def __init__(self, endpoints: list[str]) -> None:
+        self.cli = Cli(endpoints, {"KVSTORE_TIMEOUT": "30s"})
+        self.facts: Facts = {}
+
+    def __call__(
+        self, line: str, *arguments: str, variables: dict[str, str] | None = None, **options: Any
+    ) -> CommandResult:
+        """Run a command. The further arguments and the values of the variables may differ between runs."""
+        variables = variables or {}
+        result = self.cli(*line.split(), *arguments, **variables)
+        subject = "".join(f"{name}=... " for name in variables) + f"kvstore {line}" + (" ..." if arguments else "")
+        assert subject not in self.facts
+        self.facts[subject] = command_facts(result, **options)
+        return result
+
+
+def command_line_facts(endpoints: list[str]) -> Facts:
+    run = Recorder(endpoints)
+    for step in (_keys, _locks_and_votes, _bulk_transfers, _administration, _installed_programs):
+        step(run)
+    return run.facts
+
+
+def _keys(run: Recorder) -> None:
+    run("put c/a hello --ttl 1h --content-type text/plain")
+    run("put c/a late --create")
+    run("get c/a", is_text=True)
+    run("get c/a -o json")
+    run("list c/ --values")
+    run("list r/ --start r/a --end r/d --after r/c --reverse --delimiter /")
+    run("delete c/b")
+    run("get c/b")
+    run("get c/a --consistency some")
+    with reserve_unreachable_url() as url:
+        run("get c/a --timeout 1s", variables={"KVSTORE_ENDPOINTS": url.removeprefix("http://")})
+    run("incr c/n --by 5", is_text=True)
+    run("append c/log started")
+    run("touch c/log --ttl 1h")
+    run("getset c/log again", is_text=True)
+    run("exists c/b")
+    run("count c/ -o json")
+    Path("txn.json").write_text('[{"op": "incr", "key": "c/n"}, {"op": "get", "key": "c/a"}]')
+    run("txn txn.json")
+
+
+def _locks_and_votes(run: Recorder) -> None:
+    token = run("lock acquire c --ttl 10m --owner one").json()["token"]
+    run("lock acquire c")
+    run("lock show c")
+    run("lock list c")
+    run("lock renew c", token)
+    run("lock release c", variables={"KVSTORE_TOKEN": token})
+    script = 'echo "$KVSTORE_LOCK ${KVSTORE_FENCE:+fence} ${KVSTORE_ENDPOINTS:+endpoints}"; exit 42'
+    run("lock run c --ttl 10m -- sh -c", script, is_text=True)
+    run("lock acquire broken --ttl 600")
+    run("lock break broken")
+    token = run("elect campaign c --ttl 10m").json()["token"]
+    run("elect leader c")
+    run("elect resign c", token)
+    run("vote c one --value 1")
+    run("vote c one --file votes.db")
+
+
+def _bulk_transfers(run: Recorder) -> None:
+    run("export exported --prefix c/")
+    run("import exported --prefix c/again/")
+    run("delete --prefix c/again/")
+    run("export - --prefix c/log")
+    Path("keys.csv").write_text("key,value\ncolour,blue\n")
+    run("import keys.csv --prefix c/csv/")
+    run("backup all.kvbackup")
+    run("backup create-key new.key")
+    run("copy all.kvbackup copy.db --prefix c/")
+    run("--file copy.db get c/a", is_text=True)
+    run("restore --accept-partial")
+
+
+def _administration(run: Recorder) -> None:
+    run("status", varies=True)
+    run("health")
+    run("replicas c/a", varies=True)
+    run("repair --partition 7")
+    run("token create shop --allow read:app/ --expires 90d -o json")
+    run("token list")
+    run("token revoke shop")
+    run("top --once -o json", varies=True, depth=2)
+    run("trace c/a -o json", varies=True, depth=1)
+    run("cluster replicas 2", varies=True, depth=1)
+    run("cluster abort")
+    for name, read_value in (("valid", "b"), ("violated", "a")):
+        events = [
+            *({"type": kind, "op": "put", "value": value} for value in "ab" for kind in ("invoke", "ok")),
+            {"type": "invoke", "op": "read"},
+            {"type": "ok", "op": "read", "value": read_value},
+        ]
+        lines = [json.dumps({"process": 1, "key": "k", "at": at} | event) + "\n" for at, event in enumerate(events)]
+        Path(f"{name}.jsonl").write_text("".join(lines))
+        run(f"verify --history {name}.jsonl -o json", depth=2)
+
+
+def _installed_programs(run: Recorder) -> None:
+    """Run the module and the installed script. The other commands are forked from the fork server."""
+    version = subprocess.run(kvstore_command("--version"), capture_output=True, check=False)
+    run.facts["python -m kvstore --version"] = [f"exit code {version.returncode}"]
+    command = [str(Path(sys.executable).with_name("kvstore")), "watch", "c/a", "--initial", "--values"]
+    with subprocess.Popen(command, env=run.cli.environment(), stdout=subprocess.PIPE) as watch:
+        try:
+            run.facts["kvstore watch c/a --initial --values"] = list(json_facts(json.loads(watch.stdout.readline())))
+        finally:
+            watch.kill()

@@ -1,0 +1,88 @@
+"""Compares the keys, votes, fences and tokens of a store with the expected.json of a sample."""
+
+from __future__ import annotations
+
+import time
+from base64 import b64encode
+from collections.abc import Callable
+from typing import Any
+from urllib.parse import quote
+
+from tests.contracts.released.sample import TIMEOUT, Node, run_ok
+
+EXPIRY_TOLERANCE_S = 10
+"""The precision of the expiry times in expected.json, which were computed from the TTLs in a listing."""
+
+Entries = list[dict[str, Any]]
+
+
+def list_node(node: Node) -> Entries:
+    entries, after = [], ""
+    while True:
+        page = node.json("GET", f"/v1/kv?values=true&limit=1000&consistency=strong&{TIMEOUT}{after}")
+        entries += page["keys"]
+        if not page.get("next"):
+            return entries
+        after = "&after=" + quote(page["next"], safe="")
+
+
+def list_file(path: str) -> Entries:
+    return run_ok("--file", path, "list", "--values", "-o", "json").json()["keys"]
+
+
+def assert_same_keys(
+    expected: dict[str, list[Any]], read: Callable[[], Entries], is_valid_version: Callable[[str, str], bool]
+) -> Entries:
+    """Assert that `read` lists exactly the expected keys that have not expired, and return its entries.
+
+    `expected` has the version, content type, base64 value and expiry time of each key. `is_valid_version` is called
+    with the current and the expected version.
+    """
+    began_s = time.time()
+    entries = read()
+    earliest_s, latest_s = began_s - EXPIRY_TOLERANCE_S, time.time() + EXPIRY_TOLERANCE_S
+    live = {key for key, (*_, expires_s) in expected.items() if expires_s is None or expires_s > latest_s}
+    assert live <= {entry["key"] for entry in entries} <= expected.keys()
+    for entry in entries:
+        version, content_type, value, expires_s = expected[key := entry["key"]]
+        found = entry.get("value_base64") or b64encode(entry.get("value", "").encode()).decode()
+        assert (entry["content_type"], found) == (content_type, value), key
+        assert is_valid_version(entry["version"], version), key
+        if expires_s is None:
+            assert entry.get("expires_in") is None, key
+        else:
+            assert earliest_s <= expires_s - entry["expires_in"] <= latest_s, key
+    return entries
+
+
+def assert_same_votes_fences_and_tokens(node: Node, expected: dict[str, Any]) -> None:
+    for name, decision in expected["votes"].items():
+        assert_includes(node.json("POST", f"/v1/votes/{name}?{TIMEOUT}", {"candidate": "late"}), decision)
+
+    stale_fence, last_fence = expected["fences"]
+    for key in expected["fenced"]:
+        late = node.call("PUT", f"/v1/kv/{key}?{TIMEOUT}", b"late", {"KV-Fence": f"job={stale_fence}"})
+        assert late.status in {400, 412}, key
+    assert node.json("POST", f"/v1/locks/job?{TIMEOUT}", {"owner": "next"})["fence"] > last_fence
+
+    listed = {token["name"]: token for token in node.json("GET", f"/v1/tokens?{TIMEOUT}")["tokens"]}
+    for name, token in expected["tokens"].items():
+        if "listed" in token:
+            assert_includes(listed[name], token["listed"])
+        header = {"Authorization": f"Bearer {token['secret']}"}
+        reads = [node.call("GET", f"/v1/kv/{key}?{TIMEOUT}", None, header) for key in ("app/name", "typed/empty")]
+        is_valid = token["valid_until"] is None or token["valid_until"] > time.time()
+        assert [read.status for read in reads] == ([200, 403] if is_valid else [401, 401]), name
+
+
+def assert_includes(found: Any, expected: Any) -> None:
+    """Assert that two JSON values are equal, except for fields that only `found` has."""
+    assert _without_new_fields(found, expected) == expected
+
+
+def _without_new_fields(found: Any, expected: Any) -> Any:
+    if isinstance(found, dict) and isinstance(expected, dict):
+        return {name: _without_new_fields(found.get(name), inner) for name, inner in expected.items()}
+    if isinstance(found, list) and isinstance(expected, list) and len(found) == len(expected):
+        return list(map(_without_new_fields, found, expected))
+    return found

@@ -1,0 +1,214 @@
+"""Sends every kind of HTTP request that a release supported, and collects the facts about the responses."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import closing
+from http.client import HTTPConnection
+from typing import Any
+
+from tests.contracts.released.facts import json_facts, response_facts
+from tests.contracts.released.pins import Facts
+from tests.contracts.released.sample import TIMEOUT, Node
+from tests.support.http_client import JSON, RESPONSE_TIMEOUT_S, HttpResponse
+from tests.support.scripted_node import reserve_unreachable_url
+
+
+class Recorder:
+    """Sends requests to a node, and records the facts about each response under the request line."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.facts: Facts = {}
+
+    def __call__(
+        self, line: str, body: Any = None, headers: dict[str, str] | None = None, *, case: str = "", **json_options: Any
+    ) -> HttpResponse:
+        """Send a request. A `~` at the end of the line adds a long timeout, and `case` tells equal lines apart."""
+        method, path = line.split()
+        response = self.node.call(method, path.replace("~", ("&" if "?" in path else "?") + TIMEOUT), body, headers)
+        subject = line.rstrip("~") + (f" ({case})" if case else "")
+        assert subject not in self.facts
+        self.facts[subject] = response_facts(response, **json_options)
+        return response
+
+
+def http_facts(node: Node) -> Facts:
+    send = Recorder(node)
+    for step in (_keys, _bad_requests, _locks_and_votes, _atomic_operations, _administration, _watch, _listings):
+        step(send)
+    return send.facts
+
+
+def _keys(send: Recorder) -> None:
+    etag = '"' + send("PUT /v1/kv/t/a?ttl=1h&w=all~", b"hello", {"Content-Type": "text/plain"}).version + '"'
+    send("GET /v1/kv/t/a~")
+    send("HEAD /v1/kv/t/a~")
+    send("GET /v1/kv/t/a?consistency=weak&r=all~")
+    send("GET /v1/kv/t/a~", None, {"If-None-Match": etag}, case="not modified")
+    send("PUT /v1/kv/t/a?ttl=1h~", b"again", {"If-Match": etag})
+    send("PUT /v1/kv/t/a~", b"late", {"If-Match": etag}, case="version mismatch")
+    send("PUT /v1/kv/t/a~", b"late", {"If-None-Match": "*"}, case="exists")
+    send("PUT /v1/kv/t/b?consistency=weak&w=all~", b"\xff")
+    send("PUT /v1/kv/t/c?consistency=eventual&w=all~", b"")
+    send("GET /v1/kv?prefix=t/&values=true&limit=2~")
+    send("DELETE /v1/kv/t/c~")
+    send("GET /v1/kv/t/c~")
+    operations = [
+        {"op": "put", "key": "t/d", "value_base64": "/w==", "ttl": "1h", "content_type": "a/b", "create": True},
+        *({"op": "get", "key": key} for key in ("t/a", "t/b", "t/c")),
+        {"op": "delete", "key": "t/c"},
+    ]
+    send("POST /v1/batch~", {"operations": operations})
+
+
+def _bad_requests(send: Recorder) -> None:
+    for path in ("/v1/kv/t/a?consistency=some", "/v1/kv/t/a?r=1", "/v1/kv/t/a?r=4", "/v1/kv/%00", "/nowhere"):
+        send(f"GET {path}")
+    send("PATCH /v1/kv/t/a")
+    send("PUT /v1/kv/t/a?consistency=weak", b"", {"If-Match": "*"})
+    send("PUT /v1/kv/t/a", None, {"Content-Length": str((1 << 20) + 1)}, case="too large")
+    send("PUT /v1/kv/t/a", b"", {"Expect": "more"}, case="unknown expectation")
+    send("PUT /v1/kv/t/a", b"", {"KV-Fence": "none"}, case="invalid fence")
+    send("GET /v1/kv/t/a", None, {"Host": "elsewhere.invalid"}, case="unknown host")
+    send("GET /v1/kv", None, {"Accept": "image/png"}, case="as an image")
+    send("POST /v1/batch", b"{", JSON, case="invalid JSON")
+    send("POST /v1/batch", b"{}", {"Content-Type": "text/plain"}, case="as text")
+
+
+def _locks_and_votes(send: Recorder) -> None:
+    for kind, holder, number in (("locks", "owner", "fence"), ("elections", "candidate", "term")):
+        path = f"/v1/{kind}/t/{kind}~"
+        first = send(f"POST {path}", {holder: "one", "ttl": "10m"}).json()
+        send(f"POST {path}", {holder: "two"}, case="held")
+        send(f"GET {path}")
+        send(f"PUT {path}", {"token": first["token"]})
+        send(f"DELETE {path}", None, {"KV-Lock-Token": first["token"]})
+        send(f"PUT {path}", {"token": first["token"]}, case="lost")
+        send(f"GET {path}", case="free")
+        second = send(f"POST {path}", {holder: "two", "ttl": "10m", "wait": "30s"}, case="second holder").json()
+        send(f"PUT /v1/kv/t/{kind}~", b"", {"KV-Fence": f"t%2F{kind}={second[number]}"})
+        send(f"PUT /v1/kv/t/{kind}~", b"", {"KV-Fence": f"t%2F{kind}={first[number]}"}, case="stale fence")
+    send("GET /v1/locks?prefix=t/&limit=1~")
+    send("POST /v1/locks/t/own~", {"owner": "one", "ttl": "10m", "permits": 2}, {"KV-New-Token": "0" * 48})
+    send("GET /v1/locks?prefix=t/&details=true~", varies=True)
+    send("DELETE /v1/locks/t/own~", None, {"KV-Lock-Token": "0" * 48})
+    fence = send.node.json("POST", f"/v1/locks/r?{TIMEOUT}", {"owner": "one", "ttl": "10m"})["fence"]
+    send("POST /v1/break-lock/r~", {"fences": []}, case="to see the holders")
+    send("POST /v1/break-lock/r~", {"fences": [fence]})
+    send("GET /v1/votes/t~", case="open")
+    send("POST /v1/votes/t~", {"candidate": "one", "value": {"plan": 1}})
+    send("POST /v1/votes/t~", {"candidate": "two"}, case="decided")
+    send("GET /v1/votes/t~")
+
+
+def _atomic_operations(send: Recorder) -> None:
+    send("POST /v1/incr/t/n?by=5&min=0&max=9&ttl=1h~")
+    send("POST /v1/incr/t/n?by=5&max=9~")
+    send("POST /v1/incr/t/a~")
+    send("POST /v1/append/t/log~", b"started")
+    send("POST /v1/touch/t/log?ttl=1h~")
+    send("POST /v1/touch/t/none?ttl=never~")
+    version = send("POST /v1/getset/t/log?keep-ttl=true~", b"again").json()["version"]
+    for name, level in (("newer-than", ""), ("at-least", "&consistency=weak")):
+        response = send.node.call("GET", f"/v1/kv/t/log?{name}={version}{level}&{TIMEOUT}")
+        send.facts[f"GET /v1/kv/t/log?{name}=VERSION"] = response_facts(response)
+    send("PUT /v1/kv/t/e~", b"", {"KV-Session": "new"})
+    send("GET /v1/kv/t/e~", None, {"KV-Trace": "true"}, case="traced", varies=True, depth=2)
+    for case, value in (("first", b"1"), ("again", b"1"), ("another request", b"2")):
+        send("PUT /v1/kv/t/once~", value, {"Idempotency-Key": "once"}, case=case)
+    request_id = f"kv-auto-id-c600f83-1-{time.time_ns() // 1_000_000:x}-0"  # As the Python client makes them.
+    send("POST /v1/incr/r/n?idempotency=logged~", None, {"Idempotency-Key": request_id})
+
+    operations = [
+        {"op": "incr", "key": "t/n", "by": -1, "min": 0},
+        {"op": "append", "key": "t/log", "value": "!"},
+        {"op": "touch", "key": "t/e", "ttl": "1h"},
+        {"op": "getset", "key": "t/d", "value": "", "keep_ttl": True},
+        {"op": "get", "key": "t/a"},
+        {"op": "delete", "key": "t/once"},
+    ]
+    compare = [{"key": "t/c", "exists": False}, {"key": "t/log", "version": version}]
+    send("POST /v1/txn~", {"compare": compare, "operations": operations})
+    compare = [{"key": "t/a", "value": "other"}]
+    send("POST /v1/txn~", {"compare": compare, "operations": operations}, case="value mismatch")
+    send("POST /v1/txn~", {"operations": [{"op": "incr", "key": "t/a"}]}, case="not a number")
+    send("GET /v1/count?prefix=t/&limit=2~")
+    send("DELETE /v1/kv?prefix=t/lo&limit=1~")
+    send("DELETE /v1/kv/r/n~")
+
+
+def _administration(send: Recorder) -> None:
+    for path in ("/livez", "/readyz", "/", "/ui", "/v1/whoami"):
+        send(f"GET {path}")
+    for path in ("cluster", "cluster/partitions?key=t/a&versions=true~", "cluster/homes", "stats"):
+        send(f"GET /v1/{path}", varies=True)
+    send("GET /v1/stats/history", varies=True, depth=1)
+    send("GET /v1/replicas?prefix=t/&limit=2~", varies=True)
+    send("GET /v1/replicas/values?key=t/a~", varies=True)
+    send("POST /v1/repair?partition=7~")
+
+    send("POST /v1/cluster/join", {"name": "n4"})
+    send("POST /v1/cluster/replace", {"old": "n3", "new": "n4"})
+    with reserve_unreachable_url() as url:
+        changes = {
+            "replicas": {"replicas": 2},
+            "leave": {"name": "n3"},
+            "zone": {"name": "n1", "zone": "east"},
+            "address": {"name": "n2", "address": url.removeprefix("http://")},
+            "balance": None,
+        }
+        for change, body in changes.items():
+            send(f"POST /v1/cluster/{change}", body, varies=True, depth=1)
+        send("GET /v1/cluster/plan", varies=True)
+        send("POST /v1/cluster/commit", {"plan_id": "0" * 12})
+        send("GET /v1/cluster/progress")
+        send("POST /v1/cluster/abort")
+    send("POST /v1/cluster/recover")
+
+    send("POST /v1/snapshots/0123", {})
+    send("DELETE /v1/snapshots/0123")
+    send("POST /v1/restore", {"backup": "0123"})
+    send("POST /v1/restore/accept-partial")
+    send("POST /v1/tokens~", {"name": "shop", "allow": ["read:app/"], "expires": "90d"})
+    send("POST /v1/tokens~", {"name": "shop"}, case="exists")
+    send("GET /v1/tokens~")
+    send("DELETE /v1/tokens/shop~")
+
+
+def _watch(send: Recorder) -> None:
+    with closing(HTTPConnection("127.0.0.1", send.node.port, timeout=RESPONSE_TIMEOUT_S)) as connection:
+        connection.request("GET", f"/v1/watch?prefix=t/w&values=true&{TIMEOUT}")
+        stream = connection.getresponse()
+        facts = send.facts["GET /v1/watch"] = [f"status {stream.status}", f"type {stream.headers.get_content_type()}"]
+        send.node.json("PUT", f"/v1/kv/t/w?{TIMEOUT}", b"new")
+        for line in stream:
+            name, _, text = line.decode().partition(":")
+            if name == "id":
+                facts.append("events have ids")
+            if name == "data" and "key" in (event := json.loads(text)):
+                facts += [*json_facts(event), f"kind {event.get('kind')}"]
+                return
+
+
+def _listings(send: Recorder) -> None:
+    for key in ("r/a", "r/b/1", "r/b/2", "r/c"):
+        send.node.json("PUT", f"/v1/kv/{key}?{TIMEOUT}", b"1")
+    for query in ("start=r/b&end=r/c", "reverse=true&limit=3", "delimiter=/"):
+        line = f"GET /v1/kv?prefix=r/&{query}"
+        page = send(f"{line}~").json()
+        send.facts[line].append(f"lists {[entry['key'] for entry in page['keys']]}")
+    accept = {"Accept": "application/vnd.kvstore.page+msgpack, application/json"}
+    send("GET /v1/kv?prefix=r/~", None, accept, case="as MessagePack")
+    if "kv-time" in send.node.call("GET", f"/v1/kv/r/a?{TIMEOUT}").headers:
+        send.facts["the header KV-Time"] = ["comes with a read"]
+
+    reads = [["GET", f"/v1/kv/{key}?{TIMEOUT}"] for key in ("r/a", "r/none")]
+    response = send.node.call("POST", "/v1/calls", [*reads, ["PUT", f"/v1/kv/r/d?{TIMEOUT}", {}, "MQ=="]])
+    results = sorted(map(json.loads, response.body.splitlines()))
+    send.facts["POST /v1/calls"] = [
+        f"status {response.status}",
+        *(f"call {number} has status {status}" for number, status, *_ in results),
+        f"call 0 reads {results[0][3]}",
+    ]

@@ -1,0 +1,72 @@
+"""The backups of every release can be checked and restored."""
+
+from __future__ import annotations
+
+import json
+import operator
+import ssl
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.contracts.released.contents import assert_same_keys, assert_same_votes_fences_and_tokens, list_node
+from tests.contracts.released.facts import command_facts, json_facts, metric_facts, response_facts
+from tests.contracts.released.pins import assert_pinned_facts_hold
+from tests.contracts.released.sample import run_ok
+from tests.support.cli_runner import Cli
+
+pytestmark = pytest.mark.cluster
+
+NODE_FLAGS = (
+    *("--tls-cert", "certs/n1.pem", "--tls-key", "certs/n1-key.pem", "--tls-client-ca", "certs/ca.pem"),
+    *("--peer-tls-ca", "certs/ca.pem", "--audit-log", "audit.log"),
+)
+CLIENT_VARIABLES = {"KVSTORE_CA": "certs/ca.pem", "KVSTORE_CERT": "certs/app.pem", "KVSTORE_KEY": "certs/app-key.pem"}
+
+
+@pytest.mark.parametrize("name", ["full.kvbackup", "incremental.kvbackup"])
+def test_backup_is_restored_into_a_node_with_tls_and_tokens(open_sample, name):
+    sample = open_sample("4ccdb3c")
+    facts = {
+        "kvstore certs n1=127.0.0.1 --client app": command_facts(run_ok("certs", "n1=127.0.0.1", "--client", "app"))
+    }
+    tls = ssl.create_default_context(cafile="certs/ca.pem")
+    tls.load_cert_chain("certs/app.pem", "certs/app-key.pem")
+    node = sample.start_empty_node(*NODE_FLAGS, tls=tls)
+    cli = Cli([node.url], CLIENT_VARIABLES)
+
+    facts["kvstore backup check"] = command_facts(run_ok("backup", "check", f"data/{name}"))
+    restored = cli("restore", f"data/{name}", KVSTORE_TOKEN_FILE="data/root.token")
+    assert restored.code == 0, restored.err
+    facts["kvstore restore"] = command_facts(restored)
+    assert_same_keys(sample.expected["backups"][name], lambda: list_node(node), operator.gt)
+    assert_same_votes_fences_and_tokens(node, sample.expected)
+
+    token = sample.expected["tokens"]["reader"]["secret"]
+    anonymous, reader = replace(node, token=""), replace(node, token=token)
+    facts["GET /v1/kv/app/name (no token)"] = response_facts(anonymous.call("GET", "/v1/kv/app/name"))
+    facts["PUT /v1/kv/app/name (no permission)"] = response_facts(reader.call("PUT", "/v1/kv/app/name", b""))
+    denied = cli("put", "app/name", "late", KVSTORE_TOKEN=token)
+    facts["kvstore put app/name late (no permission)"] = command_facts(denied)
+    facts["kvstore token whoami"] = command_facts(cli("token", "whoami", KVSTORE_TOKEN=token))
+    audit_log = map(json.loads, Path("audit.log").read_text().splitlines())
+    facts["the audit log"] = [fact for line in audit_log if line.get("method") == "PUT" for fact in json_facts(line)]
+    assert_pinned_facts_hold(name, facts | metric_facts(node.call("GET", "/metrics")))
+
+
+def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
+    sample = open_sample("c600f83")
+    name = "encrypted.kvbackup"
+    Path("other.key").write_text("ab" * 32)
+    key_flag = "--encryption-key-file=data/backup.key"
+    cases = {"its key": [key_flag], "no key": [], "another key": ["--encryption-key-file=other.key"]}
+    facts = {
+        f"kvstore backup check ({case})": command_facts(Cli([])("backup", "check", f"data/{name}", *flags))
+        for case, flags in cases.items()
+    }
+    node = sample.start_empty_node()
+    restored = run_ok("restore", f"data/{name}", key_flag, KVSTORE_ENDPOINTS=node.url, KVSTORE_TOKEN=node.token)
+    assert_same_keys(sample.expected["backups"][name], lambda: list_node(node), operator.gt)
+    assert_same_votes_fences_and_tokens(node, sample.expected)
+    assert_pinned_facts_hold(name, facts | {"kvstore restore": command_facts(restored)})

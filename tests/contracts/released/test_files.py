@@ -1,0 +1,52 @@
+"""The embedded files and the exports of every release can be read."""
+
+from __future__ import annotations
+
+import operator
+
+import pytest
+
+import kvstore
+from tests.contracts.released.contents import assert_same_keys, list_file
+from tests.contracts.released.sample import run_ok, unpack
+
+FILE = "data/embedded.db"
+
+
+def test_file_of_the_first_release_keeps_its_values(open_sample):
+    expected = open_sample("4faefa2").expected["embedded.db"]
+    with kvstore.open(FILE, timeout=30) as db:
+        assert {key: None if (found := db.get(key)) is None else found.text for key in expected} == expected
+
+
+@pytest.mark.parametrize("commit", ["4ccdb3c", "c600f83"])
+def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sample, commit):
+    expected = open_sample(commit).expected["embedded"]
+    seen = expected["seen"]
+    stale_fence, last_fence = expected["fences"]
+    assert_same_keys(expected["keys"], lambda: list_file(FILE), operator.eq)
+    with kvstore.open(FILE, timeout=30) as db:
+        with db.watch("watched/", after=expected["after"]) as watch:
+            events = [watch.next(30) for _ in seen["events"]]
+        assert sorted([event.kind, event.key] for event in events) == seen["events"]
+        decision = db.vote("plan", "late")
+        assert [decision.winner, decision.value, decision.decided_at] == seen["vote"]
+        held = db.lock_info("held")  # The machine that wrote the file can tell that the lease has ended.
+        assert held is None or held.holder == seen["holder"]
+        with db.lock("job", wait=0) as lock:
+            assert lock.fence > last_fence
+        for key in expected["fenced"]:
+            with pytest.raises(kvstore.Fenced):
+                db.put(key, "late", fence=kvstore.Fence("job", stale_fence))
+        assert db.put("new", "").version > expected["highest"]
+        assert db.incr("paid", 20, idempotency_key="invoice 7") == seen["repeated"][0]
+        assert db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7") == [seen["repeated"][1]]
+
+
+@pytest.mark.parametrize(
+    ("commit", "export"), [("4ccdb3c", "export"), ("c600f83", "export.jsonl"), ("c600f83", "export.jsonl.gz")]
+)
+def test_export_is_imported(commit, export):
+    expected = unpack(commit)["export"]
+    run_ok("--file", "imported.db", "import", f"data/{export}")
+    assert_same_keys(expected, lambda: list_file("imported.db"), is_valid_version=lambda *_: True)

@@ -1,0 +1,232 @@
+"""Programs that were written for a release run unchanged, on a cluster and on a file.
+
+Do not adapt these tests to a change of the client. Add a test for each new release instead.
+"""
+
+from __future__ import annotations
+
+import datetime
+from functools import partial
+
+import pytest
+
+import kvstore
+from tests.support.cluster_harness import ClusterHarness
+
+
+@pytest.fixture(scope="module", params=[pytest.param("cluster", marks=pytest.mark.cluster), "file"])
+def connect(request, tmp_path_factory):
+    """Yield a function that opens a client, which is asynchronous inside an event loop."""
+    directory = tmp_path_factory.mktemp("programs")
+    if request.param == "file":
+        yield partial(kvstore.open, str(directory / "program.db"), timeout=30)
+    else:
+        with ClusterHarness(directory) as cluster:
+            yield partial(kvstore.connect, cluster.endpoints, timeout=30)
+
+
+@pytest.fixture
+def db(connect):
+    with connect() as client:
+        yield client
+
+
+def error_of(kind, function, *arguments, **keywords):
+    with pytest.raises(kind) as raised:
+        function(*arguments, **keywords)
+    return raised.value
+
+
+def test_values(db):
+    written = db.put("p/value", "hello", ttl=3600, content_type="text/plain")
+    found = db.get("p/value")
+    assert (found.key, found.value, found.text, found.version, found.content_type) == (
+        "p/value",
+        b"hello",
+        "hello",
+        written.version,
+        "text/plain",
+    )
+    assert 0 < found.expires_in <= 3600
+    assert written.acks >= 1
+    assert written.level == found.receipt.level == "strong"
+    db.put("p/value", bytearray(b"\xff"), consistency="weak", w="all")
+    assert db.get("p/value", consistency="weak", r="all").value == b"\xff"
+    db.delete("p/value")
+    assert db.get("p/value") is None
+
+
+def test_conditional_writes(db):
+    first = db.put("p/config", "a", create=True)
+    error = error_of(kvstore.Exists, db.put, "p/config", "b", create=True)
+    assert (error.version, error.code, error.outcome, error.fields["version"]) == (
+        first.version,
+        "exists",
+        "not-applied",
+        first.version,
+    )
+    assert error.detail
+    assert error.status in (None, 412)
+    assert hasattr(error, "receipt")
+    second = db.put("p/config", "b", if_match=first)
+    assert error_of(kvstore.VersionMismatch, db.put, "p/config", "c", if_match=first.version).version == second.version
+    db.compare_and_set("p/config", "b", "c")
+    db.compare_and_set("p/config", db.get("p/config"), None)
+    db.compare_and_set("p/config", None, "d")
+    error_of(kvstore.Exists, db.compare_and_set, "p/config", None, "e")
+    assert error_of(kvstore.TooLarge, db.put, "p/large", bytes((1 << 20) + 1)).limit == 1 << 20
+
+
+def test_batches_and_listings(db):
+    results = db.batch(
+        [
+            kvstore.Put("p/f/a", "red"),
+            kvstore.Put("p/f/a", "x", create=True),
+            kvstore.Get("p/f/a"),
+            kvstore.Get("p/f/b"),
+            kvstore.Delete("p/f/c"),
+        ]
+    )
+    assert [type(each) for each in results] == [
+        kvstore.Written,
+        kvstore.Exists,
+        kvstore.Value,
+        type(None),
+        kvstore.Written,
+    ]
+    assert [(each.key, each.size, each.text) for each in db.list("p/f/", values=True)] == [("p/f/a", 3, "red")]
+
+
+def test_locks(db):
+    with db.lock("p/job", ttl=600, owner="one") as lock:
+        assert (lock.name, lock.owner, lock.is_held) == ("p/job", "one", True)
+        assert error_of(kvstore.LockHeld, db.lock("p/job", wait=0).acquire).holder == "one"
+        assert db.lock_info("p/job").fence == lock.fence
+        assert [each.name for each in db.locks("p/")] == ["p/job"]
+        lock.renew()
+        earlier = kvstore.Fence("p/job", lock.fence)
+    with db.lock("p/job", ttl=600) as lock:
+        assert db.get("p/report", fence=lock) is None
+        assert error_of(kvstore.Fenced, db.put, "p/report", "late", fence=earlier).fence == lock.fence
+    assert db.lock_info("p/job") is None
+
+
+def test_votes_and_elections(db):
+    assert db.vote("p/vote", "one", {"plan": "b"}).winner == db.vote("p/vote", "two").winner == "one"
+    assert db.vote_result("p/vote").value == {"plan": "b"}
+    assert db.vote_result("p/open") is None
+    election = db.election("p/lead", candidate="one", ttl=600)
+    with election:
+        db.put("p/order", "go", fence=election)
+        assert (election.name, election.candidate, election.leader().leader, election.leader().term) == (
+            "p/lead",
+            "one",
+            "one",
+            election.term,
+        )
+    assert election.leader() is None
+
+
+async def test_async_values_locks_and_elections(connect):
+    async with connect() as db:
+        await db.put("p/await", "hello")
+        assert (await db.get("p/await")).text == "hello"
+        assert [each.key async for each in db.list("p/await")] == ["p/await"]
+        async with db.lock("p/await", ttl=600, owner="one") as lock:
+            await db.put("p/await", "held", fence=lock)
+            assert (lock.name, lock.owner) == ("p/await", "one")
+        async with db.election("p/await", candidate="two", ttl=600) as election:
+            assert (await election.leader()).leader == election.candidate == "two"
+
+
+def test_read_modify_write(db):
+    db.put("p/hits", "1", if_match=db.get("p/hits"))
+    error_of(kvstore.VersionMismatch, db.put, "p/hits", "1", if_match=None)
+    db.update("p/hits", lambda found: str(int(found.text) + 1))
+    assert db.get("p/hits").text == "2"
+
+
+def test_atomic_operations(db):
+    assert db.incr("p/stock", 5, max=100) == 5
+    assert error_of(kvstore.OutOfRange, db.incr, "p/stock", 96, max=100).value == 5
+    db.append("p/log", "started", ttl=600)
+    error_of(kvstore.NotANumber, db.incr, "p/log")
+    assert db.touch("p/log", 3600)
+    assert not db.touch("p/none", None)
+    assert db.getset("p/log", "", keep_ttl=True).text == "started"
+    assert db.get("p/log", newer_than=db.put("p/log", "again", keep_ttl=True)) is None
+    assert db.exists("p/log")
+    assert [db.incr("p/paid", 20, idempotency_key="invoice 7") for _ in range(2)] == [20, 20]
+    assert db.count("p/lo") == db.delete_prefix("p/lo") == 1
+
+
+def test_transactions(db):
+    operations = [kvstore.Incr("p/left", -1), kvstore.Put("p/order/1", "Ada"), kvstore.Get("p/order/1")]
+    compare = [kvstore.Compare("p/order/1", exists=False)]
+    left, written, found = db.txn(operations, compare)
+    assert (left, written.key, found.text) == (-1, "p/order/1", "Ada")
+    assert error_of(kvstore.ConditionFailed, db.txn, operations, compare).key == "p/order/1"
+
+
+def test_sessions(db):
+    first = db.session(consistency="weak")
+    written = first.put("p/cart", "a pear")
+    assert (
+        db.session(first.header, consistency="weak").get("p/cart").text
+        == db.get("p/cart", at_least=written, consistency="weak").text
+        == "a pear"
+    )
+
+
+def test_watches(db):
+    db.put("p/w/a", "1")
+    with db.watch("p/w/", values=True, initial=True) as events:
+        initial = events.next(60)
+        db.delete("p/w/a")
+        deleted = events.next(60)
+        assert (initial.kind, initial.key, initial.text, deleted.kind) == ("put", "p/w/a", "1", "delete")
+        assert events.resets >= 0
+
+
+async def test_async_watches(connect):
+    async with connect() as db, db.watch("p/v/") as events:
+        written = await db.put("p/v/a", "1")
+        assert (await events.next(60)).version == written.version
+        assert events.resets >= 0
+
+
+def test_json_and_many_keys(db):
+    db.put_json("p/j/a", {"size": [1, None]}, ttl="1h")
+    assert db.get_json("p/j/a") == db.get("p/j/a").json() == {"size": [1, None]}
+    assert db.get("p/j/a").content_type == "application/json"
+    db.put_many({"p/j/b": "2", "p/j/c": b"3"}, ttl=datetime.timedelta(hours=1))
+    assert {key: found.text for key, found in db.get_many(["p/j/b", "p/j/c", "p/j/none"]).items()} == {
+        "p/j/b": "2",
+        "p/j/c": "3",
+    }
+    assert db.get_and_touch("p/j/b", "2h").text == "2"
+    db.update("p/j/b", lambda found: "4", keep_ttl=True)
+    assert db.get("p/j/b").expires_in > 3600
+
+
+def test_ranges(db):
+    db.put_many(dict.fromkeys(("p/r/a", "p/r/b/1", "p/r/b/2", "p/r/c"), "1"))
+    assert [each.key for each in db.list("p/r/", start="p/r/b", end="p/r/c", reverse=True)] == ["p/r/b/2", "p/r/b/1"]
+    assert [(each.key, each.is_prefix) for each in db.list("p/r/", delimiter="/")] == [
+        ("p/r/a", False),
+        ("p/r/b/", True),
+        ("p/r/c", False),
+    ]
+
+
+def test_registered_keys(db):
+    with (
+        db.register("p/service/1", "[1]", ttl="10m") as registration,
+        db.watch(key="p/service/1", values=True, initial=True, max_outage="10m") as events,
+    ):
+        assert registration.is_registered
+        assert [each.json() for each in events.initial_events()] == [[1]]
+        assert events.has_initial_state
+        assert hasattr(events, "is_connected")
+        assert hasattr(events, "disconnected_for")
+    assert not db.exists("p/service/1")
