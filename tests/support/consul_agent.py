@@ -1,41 +1,27 @@
-"""Finds the third-party programs that the tests of the Consul gateway run, and starts a real Consul agent."""
+"""Starts a real Consul agent."""
 
 from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
-import pytest
-
 from tests.support.cluster_harness import wait_until
 from tests.support.consul_gateway import ConsulApi
 from tests.support.ports import PortBlock
-from tests.support.repository import ROOT
+from tests.support.requirements import require_program
 
-COMPAT_PROGRAMS = ROOT / ".compat" / "bin"
-"""The directory into which `make compat` installs programs."""
 NODE_NAME = "test-node"
-
-
-def find_program(name: str) -> str:
-    """Return the path of a program in .compat/bin or on PATH. Skip the test if the program is not installed."""
-    path = shutil.which(name, path=COMPAT_PROGRAMS) or shutil.which(name)
-    if path is None:
-        pytest.skip(f"{name} is not installed: it is neither on PATH nor in .compat/bin (run `make compat`)")
-    return path
 
 
 class ConsulAgent(ConsulApi):
     """A real Consul server for use in a `with` block. It keeps its data in memory and listens only on loopback."""
 
     def __init__(self, directory: Path) -> None:
-        """Reserve the agent's ports. Skip the test if Consul is not installed."""
-        self._program = find_program("consul")
+        self._program = require_program("consul")
         self._directory = directory
         self._ports = PortBlock()
         super().__init__(self._ports.base)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import time
@@ -20,6 +19,7 @@ import orjson
 import pytest
 
 from tests.support.ports import BLOCK, PortBlock
+from tests.support.requirements import require_program
 
 READY_TIMEOUT_S = 60.0
 
@@ -30,12 +30,11 @@ def to_base64(text: str) -> str:
 
 
 class EtcdCluster:
-    """An etcd cluster for use in a `with` block, with members numbered from 0. Skips the test if etcd is missing."""
+    """An etcd cluster for use in a `with` block, with members numbered from 0."""
 
     def __init__(self, directory: Path, size: int = 3, flags: Sequence[str] = ()) -> None:
         """Reserve ports for `size` members. Each member gets `flags` after its default flags."""
-        if shutil.which("etcd") is None:
-            pytest.skip("etcd is not installed (Debian: etcd-server)")
+        require_program("etcd")
         self._directory = directory
         self._flags = flags
         self._ports = PortBlock()

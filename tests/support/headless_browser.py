@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
-CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed (apt-get install chromium)")
+from tests.support.requirements import require_program
 
 FLAGS = (
     *("--headless", "--disable-gpu", "--no-first-run", "--no-proxy-server", "--disable-background-networking"),
@@ -22,10 +18,14 @@ FLAGS = (
 )
 
 
+def require_chromium() -> str:
+    return require_program("chromium", "chromium-browser", "google-chrome")
+
+
 @contextmanager
 def browsing(url: str, profile: Path) -> Iterator[None]:
     """Keep the URL open in Chromium for the duration of the block. Host names under .test resolve to 127.0.0.1."""
-    with subprocess.Popen([str(CHROMIUM), *FLAGS, f"--user-data-dir={profile}", url], process_group=0) as browser:
+    with subprocess.Popen([require_chromium(), *FLAGS, f"--user-data-dir={profile}", url], process_group=0) as browser:
         try:
             yield
         finally:

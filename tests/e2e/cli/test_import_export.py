@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -23,6 +22,7 @@ from tests.e2e.cli.directories import contents
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until
 from tests.support.http_client import Client
+from tests.support.requirements import require_program
 
 FILE_COUNT = 1_000
 
@@ -195,8 +195,7 @@ def test_full_disk_is_reported_and_the_next_export_resumes(
     cli: Cli, clients: dict[str, Client], tmp_path: Path, prefix: str
 ) -> None:
     """The export writes to a small tmpfs in a private mount namespace, which disappears with the test's processes."""
-    if shutil.which("unshare") is None:
-        pytest.skip("unshare is not installed, so the test cannot mount a file system")
+    require_program("unshare")
     for number in range(20):
         assert clients["n1"].put(f"{prefix}{number}", bytes(20_000)).status == 200
     script = (

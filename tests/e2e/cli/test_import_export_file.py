@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -17,6 +16,7 @@ from kvstore.cli.common.errors import ExitCode
 from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import kvstore_command
 from tests.support.etcd import EtcdCluster
+from tests.support.requirements import require_program
 
 
 @pytest.fixture
@@ -34,8 +34,8 @@ def contents(store: Path) -> dict[str, bytes | None]:
         return {entry.key: entry.value for entry in db.list(values=True)}
 
 
-@pytest.mark.skipif(shutil.which("etcdctl") is None, reason="etcdctl is not installed (Debian: etcd-client)")
 def test_real_etcdctl_dump_is_imported_with_identical_keys_and_values(cli: Cli, store: Path, tmp_path: Path) -> None:
+    require_program("etcdctl")
     expected = {"/a empty": b"", "/binary": bytes(range(256)), "/dir/": b"x\r\n", "/zürich\n": bytes(200_000)}
     with EtcdCluster(tmp_path / "etcd", 1) as etcd:
         for key, value in expected.items():

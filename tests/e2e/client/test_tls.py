@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import ssl
 import subprocess
 import sys
@@ -20,6 +19,7 @@ from kvstore.cli.common.errors import ExitCode
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
+from tests.support.requirements import require_program
 
 ROOT_TOKEN = "the-root-token-of-these-tests"
 LONG_TIMEOUT_S = 3_600
@@ -157,8 +157,9 @@ def test_watch_works_over_tls(node: SecuredNode) -> None:
         client.watch()
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
 def test_ca_certificate_without_key_usage_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    require_program("openssl")
+
     def as_in_python_3_13(**options: Any) -> ssl.SSLContext:
         context = create_default_context(**options)
         context.verify_flags |= ssl.VERIFY_X509_STRICT

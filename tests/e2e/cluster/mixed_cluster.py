@@ -10,13 +10,12 @@ from contextlib import closing
 from pathlib import Path
 from typing import cast
 
-import pytest
-
 from kvstore.tools.local.node_process import die_with_parent_hook
 from tests.support.cluster_harness import ClusterHarness, clean_environment
 from tests.support.forked import ForkedProcess
 from tests.support.http_client import JSON, Client, HttpResponse, wait_all_alive
 from tests.support.repository import ROOT
+from tests.support.requirements import cannot_run
 
 
 class MixedCluster(ClusterHarness):
@@ -59,13 +58,13 @@ class MixedCluster(ClusterHarness):
 
 
 def unpack_release(release: str, directory: Path) -> Path:
-    """Unpack the source of a commit under the directory, and return its path. Skip the test if git lacks the commit."""
+    """Unpack the source of a commit under the directory, and return its path."""
     git = ["git", "-C", str(ROOT)]
     source = directory / "release"
     try:
         subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
     except (FileNotFoundError, subprocess.CalledProcessError):
-        pytest.skip(f"this git checkout does not have the older release, commit {release}")
+        cannot_run(f"this clone does not have commit {release} (run `git fetch --unshallow`)")
     source.mkdir()
     archive = subprocess.check_output([*git, "archive", release, "cli", "cluster", "kvstore", "storage"])
     subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import resource
-import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from tests.e2e.cluster.node_status import health_flags, is_up, metric, unready_r
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, LEVELS, Client, clients_for, until_ok, wait_all_alive
+from tests.support.requirements import require_program
 from tests.support.write_stream import WriteStream, check_strong
 
 DISK_BYTES = 64 << 20
@@ -32,10 +32,8 @@ class SmallDiskCluster(ClusterHarness):
         """Mount the tmpfs, or skip the test if mounting is not allowed."""
         self.data("n1").mkdir(parents=True)
         command = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "kvstore-test", str(self.data("n1"))]
-        try:
-            result = subprocess.run(command, capture_output=True, text=True, check=False)
-        except FileNotFoundError:
-            pytest.skip("the mount command is not installed")
+        require_program("mount")
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
         if result.returncode:
             pytest.skip(f"a small disk can't be mounted here: {result.stderr.strip()}")
 
@@ -287,8 +285,7 @@ def test_node_exits_when_a_disk_write_fails_even_if_it_cannot_write_its_log(norm
 
 def test_node_exits_when_fsync_fails(normal_cluster: ClusterHarness) -> None:
     """After a failed fsync the kernel may drop the unwritten pages, so a retry could succeed although data was lost."""
-    if shutil.which("strace") is None:
-        pytest.skip("strace is not installed")
+    require_program("strace")
     client = Client(normal_cluster.http_address("n2"))
     until_ok(lambda: client.put("before", b"value", w=3, timeout=TIMEOUT))
     tracing = subprocess.Popen(

@@ -24,7 +24,7 @@ from tests.support.cli_runner import Cli, run_cluster_commands, wait_for_stderr
 from tests.support.client_helpers import next_changes
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
-from tests.support.headless_browser import browsing, needs_chromium
+from tests.support.headless_browser import browsing
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 Events = Iterator[dict[str, Any]]
@@ -155,7 +155,6 @@ def test_watch_command_with_exact_ignores_longer_keys(cluster: ProxiedCluster, d
             watch.terminate()
 
 
-@needs_chromium
 def test_example_page_shows_changes_under_a_prefix(cluster: ProxiedCluster, db: kvstore.Client, tmp_path: Path) -> None:
     page = (repository.ROOT / "examples/live.html").read_bytes()
     shown = queue.Queue()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import os
 import shutil
 import socket
 import subprocess
@@ -11,13 +10,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from kvstore.tls.authority import Authority
 from tests.e2e.deploy.production_guide import ADDRESSES, substitute
 from tests.support.cluster_harness import wait_until
 from tests.support.deployment_files import DEPLOY
 from tests.support.ports import PortBlock
+from tests.support.requirements import require_program
 
 NGINX_MAIN_CONFIG = """
 daemon off; master_process off; user %s; pid pid; events {}
@@ -37,9 +35,7 @@ def running_proxy(name: str, node: str, authority: Authority, directory: Path) -
 
     One node stands in for all three nodes of the sample. The proxy logs its requests to the file `log` in `directory`.
     """
-    program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
-    if program is None:
-        pytest.skip(f"{name} is not installed (apt-get install {name})")
+    program = require_program(name)
     ports = PortBlock()
     certificate = authority.node("proxy")
     shutil.copy(certificate.key, f"{certificate.cert}.key")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.headless_browser import browsing, needs_chromium
+from tests.support.headless_browser import browsing
 from tests.support.http_client import Client
 
 PAGE = Path(__file__).with_name("cross_origin.html")
@@ -42,7 +42,6 @@ def serve_page(node: str) -> Iterator[int]:
             server.shutdown()
 
 
-@needs_chromium
 @pytest.mark.cluster
 def test_only_pages_of_an_allowed_host_can_write(tmp_path: Path) -> None:
     rejected = {f"{host}-{technique}" for host in ("elsewhere.test", "127.0.0.1") for technique in TECHNIQUES}

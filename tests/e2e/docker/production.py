@@ -19,6 +19,7 @@ from tests.e2e.deploy.production_guide import ADDRESSES, APPLICATION, BLOCKS, FI
 from tests.e2e.docker.compose import COMPOSE_COMMANDS, NODES, Compose, prometheus_image, run, succeeds
 from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.deployment_files import DEPLOY
+from tests.support.requirements import cannot_run
 
 MACHINE_IMAGE = "kvstore-test-machine:test"
 SYSTEMD_FLAGS = ("--cgroupns=private", "--cap-add=SYS_ADMIN", "--security-opt=apparmor=unconfined", "--tmpfs=/run")
@@ -26,10 +27,13 @@ SYSTEMD_FLAGS = ("--cgroupns=private", "--cap-add=SYS_ADMIN", "--security-opt=ap
 WAIT_UNTIL_HEALTHY = "until kvstore health; do sleep 1; done"
 PROMETHEUS_QUERY = BLOCKS["Monitoring"][-1]
 """The Prometheus query that the guide tells the reader to run after half a minute."""
-pytestmark = [
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(not succeeds("docker", "info"), reason="Docker is not available (`docker info` fails)"),
-]
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def docker() -> None:
+    if not succeeds("docker", "info"):
+        cannot_run("Docker is not available (`docker info` fails)")
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.support.deployment_files import DEPLOY, alerts, load_yaml
+from tests.support.requirements import require_program
 
 MINUTES = 390
 """The length of the simulated series, which is longer than any rule waits before it fires."""
@@ -78,8 +78,8 @@ def cases() -> Iterator[dict[str, Any]]:
         yield case({"kvstore_backup_last_timestamp_seconds{}": values}, fired, "1h", "47h")
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 def test_each_alert_fires_for_its_problem_and_for_nothing_else(tmp_path: Path) -> None:
+    require_program("promtool")
     file = tmp_path / "cases.yml"
     rules = str(DEPLOY / "prometheus/alerts.yml")
     file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": "30m", "tests": list(cases())}))

@@ -21,12 +21,16 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 from tests.support.deployment_files import Query, dashboard_queries
 from tests.support.http_client import Client
+from tests.support.requirements import cannot_run
 from tests.support.write_stream import WriteStream, check_strong
 
-pytestmark = [
-    pytest.mark.timeout(1800),
-    pytest.mark.skipif(not succeeds("docker", "info"), reason="Docker is not available (`docker info` fails)"),
-]
+pytestmark = pytest.mark.timeout(1800)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def docker() -> None:
+    if not succeeds("docker", "info"):
+        cannot_run("Docker is not available (`docker info` fails)")
 
 
 @pytest.fixture(scope="module", params=COMPOSE_COMMANDS)

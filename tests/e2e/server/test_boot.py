@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,6 +13,7 @@ import pytest
 from kvstore.tls import authority as authority_module
 from kvstore.tls.authority import Authority
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
+from tests.support.requirements import require_program
 
 RESOLVER = r"""
 #define _GNU_SOURCE
@@ -55,8 +55,7 @@ class NamedCluster(ClusterHarness):
 
 @pytest.fixture
 def named(tmp_path: Path) -> Iterator[NamedCluster]:
-    if not shutil.which("cc"):
-        pytest.skip("needs a C compiler")
+    require_program("cc")
     library = str(tmp_path / "resolver.so")
     subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=RESOLVER, text=True, check=True)
     (tmp_path / "secret").write_text("the secret of this test")

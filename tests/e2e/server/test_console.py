@@ -16,12 +16,11 @@ from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
-from tests.support.headless_browser import CHROMIUM, needs_chromium
+from tests.support.headless_browser import require_chromium
 from tests.support.http_client import Client, HttpResponse, kv_path, until_ok
 from tests.support.retrying import until_it_passes
 from tests.support.tokens import ROOT_TOKEN
 
-pytestmark = needs_chromium
 expect.set_options(timeout=40_000)
 
 AS_ROOT = {"Authorization": f"Bearer {ROOT_TOKEN}", "Content-Type": "application/json"}
@@ -53,8 +52,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
+    chromium = require_chromium()
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-proxy-server", "--disable-gpu"])
+        yield playwright.chromium.launch(executable_path=chromium, args=["--no-proxy-server", "--disable-gpu"])
 
 
 @pytest.fixture

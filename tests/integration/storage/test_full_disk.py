@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.repository import ROOT
+from tests.support.requirements import require_program
 
 MOUNT = 'mount -t tmpfs -o size=$1 none "$2" || exit 77; '
 CHILD = '"$3" -m tests.integration.storage.child_processes '
@@ -27,9 +27,7 @@ def run_on_small_disk(script: str, size: str, directory: Path) -> list[str]:
 
     The test is skipped if mounting is not permitted.
     """
-    unshare = shutil.which("unshare")
-    if unshare is None:
-        pytest.skip("unshare is not installed, so the test cannot mount a file system")
+    unshare = require_program("unshare")
     command = [unshare, "--user", "--map-root-user", "--mount", "sh", "-c", MOUNT + script, "sh", size, str(directory)]
     result = subprocess.run(
         [*command, sys.executable], cwd=ROOT, text=True, capture_output=True, check=False, timeout=120

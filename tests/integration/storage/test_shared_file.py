@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import sqlite3
 import subprocess
@@ -26,6 +25,7 @@ from kvstore.storage.shared_file.transaction import WriteTransaction
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.integration.storage.database_files import run_sql
 from tests.support.repository import ROOT
+from tests.support.requirements import require_program
 from tests.support.shared_files import NOW_MS, putting, value_at
 
 
@@ -485,10 +485,10 @@ def test_disk_error_loses_no_acknowledged_write(path: Path) -> None:
     file.close()
 
 
-@pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 def test_journal_and_database_are_synced_before_a_write_is_acknowledged(
     path: Path, tmp_path: Path, start_writer: Callable[..., Writer]
 ) -> None:
+    require_program("strace")
     trace = tmp_path / "trace"
     calls = "trace=openat,pwrite64,fdatasync,fsync,write,close,ftruncate"
     writer = start_writer("a", "strace", "-f", "-y", "-o", str(trace), "-e", calls)

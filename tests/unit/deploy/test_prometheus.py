@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 
-import pytest
-
 from tests.support.deployment_files import DEPLOY, dashboard_queries, load_yaml
+from tests.support.requirements import require_program
 
 TARGETS = ["n1:7001", "n2:7001", "n3:7001"]
 
@@ -20,8 +18,8 @@ def test_prometheus_scrapes_every_node() -> None:
     assert job["job_name"] == "kvstore"
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 def test_promtool_accepts_the_configuration() -> None:
+    require_program("promtool")
     result = subprocess.run(
         ["promtool", "check", "config", str(DEPLOY / "prometheus/prometheus.yml")],
         capture_output=True,

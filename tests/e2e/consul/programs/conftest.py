@@ -9,24 +9,24 @@ import pytest
 from tests.e2e.consul.programs.deployment import Deployment, running_deployment, secured_cluster
 from tests.e2e.consul.programs.postgres import PostgresHome, postgres_home
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.consul_agent import find_program
+from tests.support.requirements import require_program
 
 # The programs are session fixtures, so that a test is skipped before its cluster starts.
 
 
 @pytest.fixture(scope="session")
 def consul_program() -> str:
-    return find_program("consul")
+    return require_program("consul")
 
 
 @pytest.fixture(scope="session")
 def tofu_program() -> str:
-    return find_program("tofu")
+    return require_program("tofu")
 
 
 @pytest.fixture(scope="session")
 def traefik_program() -> str:
-    return find_program("traefik")
+    return require_program("traefik")
 
 
 @pytest.fixture(scope="module")

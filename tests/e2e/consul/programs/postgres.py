@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 from tests.e2e.consul.programs.deployment import program_environment
 from tests.support.cluster_harness import is_running, wait_until
-from tests.support.consul_agent import find_program
+from tests.support.requirements import require_program
 
 USER = pwd.getpwnam("nobody") if os.getuid() == 0 else None
 """The user that runs Patroni and PostgreSQL in place of root, because PostgreSQL refuses to run as root."""
@@ -28,12 +28,13 @@ class PostgresHome:
         commands = directory / "bin"
         commands.mkdir()
         as_user = ["setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups"] if USER else []
-        program = os.path.realpath(find_program("patroni"))  # The link may be in a directory that only root can enter.
+        # The link may be in a directory that only root can enter.
+        program = os.path.realpath(require_program("patroni"))
         self.patroni = commands / "patroni"
         self.patroni.write_text(f'#!/bin/sh\nexec {shlex.join([*as_user, program])} "$@"\n')
         self.patroni.chmod(0o755)
-        (commands / "patronictl").symlink_to(find_program("patronictl"))
-        path = [commands, Path(find_program("postgres")).resolve().parent, Path(sys.executable).parent]
+        (commands / "patronictl").symlink_to(require_program("patronictl"))
+        path = [commands, Path(require_program("postgres")).resolve().parent, Path(sys.executable).parent]
         self.environment = program_environment(
             directory, PATH=os.pathsep.join(map(str, [*path, os.environ["PATH"]])), LC_ALL="C"
         )

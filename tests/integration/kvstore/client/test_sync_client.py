@@ -293,7 +293,6 @@ def test_clients_can_be_pickled(serve: Serve, tmp_path: Path) -> None:
 
 def test_greenlets_may_share_a_client_or_have_their_own(serve: Serve) -> None:
     """No other greenlet runs while the calls wait, and the program exits without closing its clients."""
-    pytest.importorskip("gevent")
     # A host name makes the client call the resolver.
     urls = [url.replace("127.0.0.1", "localhost") for url in serve(ScriptedNode(VALUE))]
     run_without_errors(f"""

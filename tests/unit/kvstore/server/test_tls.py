@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -15,6 +14,7 @@ from kvstore.server.tls.credentials import load
 from kvstore.server.tls.files import TlsFiles
 from kvstore.tls import pem
 from kvstore.tls.authority import Authority
+from tests.support.requirements import require_program
 from tests.unit.kvstore.server.configs import VALID_FLAGS, config_errors
 
 TLS_FLAGS = {"tls_cert": "n1.pem", "tls_key": "n1-key.pem", "peer_tls_ca": "ca.pem"}
@@ -68,15 +68,15 @@ def test_key_and_chain_may_share_one_file_saved_on_windows(ca: Authority, encodi
     load_config(VALID_FLAGS | {"tls_cert": "all.pem", "peer_tls_ca": "all.pem"}, {})
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 def test_certificate_with_only_a_common_name_identifies_a_node(ca: Authority) -> None:
+    require_program("openssl")
     openssl("req -newkey rsa:2048 -nodes -keyout n1-key.pem -subj /CN=n1 -out n1.csr")
     openssl("x509 -req -in n1.csr -CA ca.pem -CAkey ca-key.pem -CAcreateserial -out n1.pem")
     load_config(VALID_FLAGS | TLS_FLAGS, {})
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 def test_expiry_of_an_intermediate_ca_limits_the_node_certificate(ca: Authority) -> None:
+    require_program("openssl")
     Path("own").mkdir()
     Path("extensions").write_text("basicConstraints=critical,CA:TRUE\nsubjectKeyIdentifier=01:02:03")
     sign = "x509 -req -in csr -CA ca.pem -CAkey ca-key.pem -CAcreateserial -extfile extensions"

@@ -205,7 +205,6 @@ async def test_task_that_polls_a_key_lets_other_tasks_run(open_client):
 
 
 def test_greenlets_read_and_write_through_one_client(path):
-    pytest.importorskip("gevent")
     program = f"""
 from gevent import monkey
 monkey.patch_all()

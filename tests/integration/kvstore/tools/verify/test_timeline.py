@@ -12,7 +12,7 @@ from typing import Any
 from kvstore.tools.verify.explain.timeline import render_timeline
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
-from tests.support.headless_browser import CHROMIUM, FLAGS, needs_chromium
+from tests.support.headless_browser import FLAGS, require_chromium
 from tests.support.histories import begin, end, history, operation
 
 HTML_INJECTION = "</script><img src=x onerror=document.title='broken-in'>"
@@ -40,10 +40,10 @@ def evaluate_in_browser(script: str, tmp_path: Path, *flags: str) -> Any:
     file = tmp_path / "page.html"
     report = f"document.body.dataset.result = JSON.stringify((() => {{ {script} }})());"
     file.write_text(render_page().replace("</body>", f"<script>{report}</script></body>"), "utf-8")
-    assert CHROMIUM is not None
+    chromium = require_chromium()
     headless = (*FLAGS, "--no-sandbox", f"--user-data-dir={tmp_path / 'profile'}", "--dump-dom")
     process = subprocess.run(
-        [CHROMIUM, *headless, *flags, file.as_uri()], capture_output=True, check=True, text=True, timeout=100
+        [chromium, *headless, *flags, file.as_uri()], capture_output=True, check=True, text=True, timeout=100
     )
     match = re.search(r'data-result="([^"]*)"', process.stdout)
     assert match is not None, process.stderr
@@ -58,7 +58,6 @@ def test_page_loads_no_external_resources_and_escapes_values() -> None:
     assert text.count("<script>") == 1
 
 
-@needs_chromium
 def test_page_shows_a_lane_per_process_and_numbers_the_conflicting_operations(tmp_path: Path) -> None:
     result = evaluate_in_browser(
         """
@@ -82,7 +81,6 @@ def test_page_shows_a_lane_per_process_and_numbers_the_conflicting_operations(tm
     assert result["cut"] == 0
 
 
-@needs_chromium
 def test_operations_can_be_navigated_by_keyboard(tmp_path: Path) -> None:
     result = evaluate_in_browser(
         """
@@ -109,7 +107,6 @@ def test_operations_can_be_navigated_by_keyboard(tmp_path: Path) -> None:
     assert result["lit"] == 1
 
 
-@needs_chromium
 def test_buttons_filter_the_operations_and_switch_to_a_time_axis(tmp_path: Path) -> None:
     result = evaluate_in_browser(
         """
@@ -130,7 +127,6 @@ def test_buttons_filter_the_operations_and_switch_to_a_time_axis(tmp_path: Path)
     assert result == {"before": 5, "only": 3, "after": 5, "moved": True}
 
 
-@needs_chromium
 def test_page_follows_the_dark_color_scheme(tmp_path: Path) -> None:
     script = "return getComputedStyle(document.body).backgroundColor;"
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import io
 import json
-import shutil
 import subprocess
 import tracemalloc
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from kvstore.cli.commands.import_.formats import text_source
 from kvstore.cli.commands.import_.formats.csv_layout import CsvOptions
 from kvstore.cli.commands.import_.formats.detection import detect_format, read_records
 from kvstore.cli.commands.import_.formats.records import InvalidInput, Record
+from tests.support.requirements import require_program
 
 SAMPLES = {
     "jsonl": '{"key": "a", "value": "blü"}\n\n{"Key": "b", "VALUE_BASE64": ""}\n',
@@ -294,8 +294,8 @@ def test_properties_are_decoded_and_surprising_lines_cause_warnings(tmp_path: Pa
     assert [message.split(":")[0] for message in warnings] == ["line 6 and 1 more", "line 9", "line 11"]
 
 
-@pytest.mark.skipif(shutil.which("javac") is None, reason="Java is not installed (Debian: default-jdk-headless)")
 def test_properties_are_read_as_java_reads_them(tmp_path: Path) -> None:
+    require_program("javac")
     found = read(tmp_path / "a.properties", PROPERTIES)
     (tmp_path / "Print.java").write_text(PRINT_PROPERTIES)
     lines = subprocess.check_output(["java", "Print.java", "a.properties"], cwd=tmp_path).splitlines()

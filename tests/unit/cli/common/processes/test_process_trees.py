@@ -6,11 +6,11 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from kvstore.cli.common.processes.process_trees import descendants, running_trees
+from tests.support.requirements import require_program
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -26,8 +26,8 @@ def test_descendants_lists_children_before_grandchildren() -> None:
             os.kill(sleep_pid, signal.SIGKILL)
 
 
-@pytest.mark.skipif(not Path("/bin/ps").exists(), reason="ps is not installed")
 def test_ps_finds_descendants_only_while_they_run() -> None:
+    require_program("ps")
     script = "sh -c 'echo $$; read line'; true"
     with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
         child = int(shell.stdout.readline())

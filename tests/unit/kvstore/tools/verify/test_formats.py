@@ -14,19 +14,9 @@ import pytest
 from kvstore.tools.verify.formats import INITIAL_VALUES, guess_format, read_history
 from kvstore.tools.verify.history import History, HistoryError, OperationKind, Outcome
 from kvstore.tools.verify.judge import judge
-from tests.support.repository import ROOT
+from tests.support.archives import extract
 
 EXAMPLES = sorted((Path(__file__).parent / "examples").glob("*-*"))
-LABELLED_DIRECTORY = ROOT.parent / "shared" / "histories"
-"""An optional directory with Porcupine's test logs and a `verdicts.json` that gives their known verdicts."""
-
-
-def labels() -> dict[str, Any]:
-    try:
-        known: dict[str, Any] = json.loads((LABELLED_DIRECTORY / "verdicts.json").read_text("utf-8"))
-    except FileNotFoundError:
-        return {}
-    return {name: label for name, label in known.items() if (LABELLED_DIRECTORY / name).exists()}
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
@@ -37,15 +27,18 @@ def test_examples_get_the_verdict_in_their_names(path: Path) -> None:
     assert guess_format(path) == file_format or path.stat().st_size == 0
 
 
-@pytest.mark.skipif(not labels(), reason=f"there are no labelled histories in {LABELLED_DIRECTORY}")
-@pytest.mark.parametrize("name", labels() or ["none"])
-def test_labelled_histories_get_their_known_verdicts(name: str) -> None:
-    label = labels()[name]
-    history = read_history(LABELLED_DIRECTORY / name, label["model"])
-    expected = {True: "valid", False: "violated", None: "undecided"}[label["linearizable"]]
-
-    assert len(history) == label["invocations"]
-    assert judge(history, initial=INITIAL_VALUES[label["model"]]).verdict == expected
+def test_labelled_histories_get_their_known_verdicts(tmp_path: Path) -> None:
+    """The archive has part of the test data of anishathalye/porcupine at commit 55508eb, with its MIT licence."""
+    extract(Path(__file__).with_name("porcupine.tar.xz"), tmp_path)
+    labels = json.loads((tmp_path / "verdicts.json").read_text("utf-8"))
+    files = sorted(tmp_path.glob("*/*"))
+    assert len(files) > 50
+    for file in files:
+        label = labels[file.relative_to(tmp_path).as_posix()]
+        history = read_history(file, label["model"])
+        expected = {True: "valid", False: "violated", None: "undecided"}[label["linearizable"]]
+        assert len(history) == label["invocations"], file.name
+        assert judge(history, initial=INITIAL_VALUES[label["model"]]).verdict == expected, file.name
 
 
 def test_etcd_log_is_parsed_into_operations_and_outcomes() -> None:
