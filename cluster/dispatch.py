@@ -57,7 +57,7 @@ _TOKEN_READS = DigestRead([TOKENS_KEY]), ReadRecord(TOKENS_KEY, value=True), Rea
 
 
 class RequestDispatcher:
-    """Looks up the handler for a peer's request by the request's type."""
+    """Looks up the handler for a peer's request by the request's type. A missing handler stops the node's start."""
 
     def __init__(self, node: NodeComponents) -> None:
         self._services = node.services
@@ -95,6 +95,8 @@ class RequestDispatcher:
         self.handlers: dict[type, Handler] = {
             request_type: handler for types, handler in routes for request_type in get_args(types) or (types,)
         }
+        if unhandled := set(get_args(PeerRequest)) - self.handlers.keys():
+            raise TypeError(f"Missing handler: RequestDispatcher has none for {unhandled}")
 
     def subscribe_stats_requests(self, collect_stats: Callable[[bool], Awaitable[StatsSample]]) -> None:
         """Register the callback that collects this node's statistics when a peer asks for them."""

@@ -17,6 +17,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import assert_never
 
 from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext
 from kvstore.cluster.coordination.expiry import new_read_back
@@ -48,6 +49,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime import tasks
 from kvstore.cluster.runtime.tasks import call_safely
@@ -232,8 +234,10 @@ class Coordinator:
             return change.conflict(record, names) or ReadOk(record, len(names), names)
         if isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
             return outcome
-        replied = outcome.replicas if isinstance(outcome, Unknown) else ()
-        return TimedOut(request.needed, len(replied), replied)
+        if isinstance(outcome, Unknown | LoggedResult):  # Only a faulty primary answers a read with a write's result.
+            replied = outcome.replicas if isinstance(outcome, Unknown) else ()
+            return TimedOut(request.needed, len(replied), replied)
+        assert_never(outcome)
 
     async def check_fence(
         self, fence: FencingToken, key: bytes, timeout_s: float

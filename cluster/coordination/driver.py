@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, assert_never
 
 from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.health import PeerHealth
@@ -214,9 +214,10 @@ class ProtocolDriver(HasDeadline):
             self._send(step)
         elif type(step) is Backoff:
             self._back_off(step)
-        else:
-            assert type(step) is Propose
+        elif type(step) is Propose:
             self._context.submit(self._key, step.change, step.needed, self.deadline_s, self._on_proposal_outcome)
+        else:
+            assert_never(step)
 
     def expire(self, now_s: float) -> None:
         """End the read or write because its deadline has passed. Replies that arrive later are ignored."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from typing import assert_never
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import decode, lock_key
@@ -24,6 +25,7 @@ from kvstore.cluster.model.requests import (
     ReadOutcome,
     ReadRequest,
     ReplicasUnavailable,
+    TimedOut,
 )
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
 
@@ -72,8 +74,10 @@ class GrantedFences:
             return outcome.record.value if outcome.record is not None else None
         if isinstance(outcome, NodeOverloaded):
             return outcome
-        reason = "the fencing token cannot be verified, because too few replicas of the lock's register replied"
-        return ReplicasUnavailable(needed, outcome.got, outcome.replicas, reason)
+        if isinstance(outcome, ReplicasUnavailable | TimedOut):
+            reason = "the fencing token cannot be verified, because too few replicas of the lock's register replied"
+            return ReplicasUnavailable(needed, outcome.got, outcome.replicas, reason)
+        assert_never(outcome)
 
     def _remember(self, fence: FencingToken) -> None:
         self._granted[fence] = None

@@ -11,14 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from struct import Struct
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, assert_never, cast
 
 import msgspec
 
 from kvstore.cluster.link.handshake import HandshakeRejected, encode_handshake
 from kvstore.cluster.link.tls import TlsLayer
-from kvstore.cluster.model.changes import Merge
-from kvstore.cluster.model.intents import CommitOrAbort, WriteIntent
+from kvstore.cluster.model.changes import Merge, PutChange, ReadBack
+from kvstore.cluster.model.intents import AllowExpiry, CommitOrAbort, ResolveIntent, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages.rebalancing import FetchStatesReply
@@ -115,9 +115,15 @@ def _value_bytes(message: Accept | RecordReply | Promised | ReadBackResult | Mer
 
 def _change_bytes(forward: Forward) -> int:
     change = forward.change
+    if isinstance(change, PutChange):
+        return len(change.value or b"")
     if isinstance(change, AtomicOperation | WriteIntent | CommitOrAbort):
         return len(encode(change))
-    return _value_bytes(change) if isinstance(change, Merge) else len(getattr(change, "value", None) or b"")
+    if isinstance(change, Merge):
+        return _value_bytes(change)
+    if isinstance(change, ReadBack | ResolveIntent | AllowExpiry):
+        return 0
+    assert_never(change)
 
 
 _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {

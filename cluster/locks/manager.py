@@ -24,7 +24,7 @@ from collections.abc import Coroutine
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
-from typing import Any
+from typing import Any, assert_never
 
 import structlog
 
@@ -151,6 +151,8 @@ class LockManager:
             case InspectLocks(locks=locks):
                 queues = [self._inspect(key, value) for key, value in locks]
                 respond(token, InspectLocksReply(queues, [self._first_waiters(key) for key, _ in locks]))
+            case _:
+                assert_never(request)
 
     def _first_waiters(self, key: bytes) -> list[WaiterStatus]:
         first = islice(self._locks[key].queue, LISTED_WAITERS_MAX) if key in self._locks else ()

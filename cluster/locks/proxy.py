@@ -17,6 +17,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
+from typing import assert_never
 
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, ProtocolContext
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
@@ -26,6 +27,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.outcomes import (
     AcquireOutcome,
     LockBusy,
+    LockFailure,
     LockGranted,
     LockNotHeld,
     LockQueued,
@@ -196,8 +198,10 @@ class LockProxy:
             return renewed
         if isinstance(renewed, LockNotHeld):
             return None
-        self._release_undelivered(key, request.token)
-        return Unknown(self._topology().majority, 0, (), None)
+        if isinstance(renewed, LockFailure):
+            self._release_undelivered(key, request.token)
+            return Unknown(self._topology().majority, 0, (), None)
+        assert_never(renewed)
 
     async def renew(self, key: bytes, token: bytes, timeout_s: float) -> RenewOutcome:
         """Ask the lock manager to renew the lease of the holder with the lock token `token`."""
@@ -372,6 +376,8 @@ class LockProxy:
                 respond(token, LockWaiterReply(self._on_offer(number, granted)))
             case CollectWaiters(partition=partition):
                 respond(token, CollectWaitersReply(self._waiters_in_partition(partition)))
+            case _:
+                assert_never(request)
 
     def _confirm(self, number: int) -> bool:
         waiter = self._waiters.get(number)

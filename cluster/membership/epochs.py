@@ -11,6 +11,7 @@ chosen.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import assert_never
 
 from msgspec.structs import replace
 
@@ -239,6 +240,10 @@ class _ChangeDraft:
                 self.members[name] = replace(self._member(name), zone=zone)
             case SetReplicas(replicas):
                 self.replicas = replicas
+            case Balance():
+                pass  # It moves partitions, but changes no member.
+            case _:
+                assert_never(step)
 
     def _member(self, name: str) -> Member:
         if name in self.members:

@@ -7,8 +7,10 @@ and votes are small and are overwritten in place, so they need almost no space.
 
 from __future__ import annotations
 
-from kvstore.cluster.model.changes import Compute, Merge, PutChange
-from kvstore.cluster.model.intents import WriteIntent
+from typing import assert_never
+
+from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
+from kvstore.cluster.model.intents import TransactionStep, WriteIntent
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.protocol.messages.replication import Change
@@ -32,6 +34,8 @@ def change_needs_disk_space(key: bytes, change: Change | Compute) -> bool:
         return False
     if isinstance(change, Merge):
         return change.record.value is not None
-    return (
-        change.value is not None if isinstance(change, PutChange) else isinstance(change, AtomicOperation | WriteIntent)
-    )
+    if isinstance(change, PutChange):
+        return change.value is not None
+    if isinstance(change, AtomicOperation | TransactionStep | ReadBack | Compute):
+        return isinstance(change, AtomicOperation | WriteIntent)
+    assert_never(change)

@@ -5,12 +5,13 @@ the result back into the generator:
 
     SendRequest   Send a request to replicas. The result is their replies.
     Backoff       Wait before the next attempt. The result is empty.
-    Propose       Have the key's primary run a Paxos proposal. The result is the proposal's outcome.
+    Propose       Send a change to the key's primary, which proposes it with Paxos. The result is the outcome.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import final
 
 import msgspec
 
@@ -20,6 +21,7 @@ Replies = list[tuple[int, PeerResult]]
 """The replies to one request as (node id, reply) pairs, in order of arrival."""
 
 
+@final
 class SendRequest(msgspec.Struct, frozen=True, gc=False):
     """Sends a request to replicas, and waits until `needed` of them have granted it or that has become impossible."""
 
@@ -42,14 +44,16 @@ class SendRequest(msgspec.Struct, frozen=True, gc=False):
     """
 
 
+@final
 class Backoff(msgspec.Struct, frozen=True, gc=False):
     """Waits before the next attempt. The delay grows with the number of the attempt."""
 
     attempt: int
 
 
+@final
 class Propose(msgspec.Struct, frozen=True, gc=False):
-    """Has the key's primary run a Paxos proposal, and waits for the outcome."""
+    """Sends a change to the key's primary, which proposes it with Paxos, and waits for the outcome."""
 
     change: Change
     needed: int

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from typing import assert_never
 
 import structlog
 
@@ -102,6 +103,8 @@ class PartitionSource:
                 return RebalancingAck()
             case MeasurePartition():
                 return MeasurePartitionReply(*await services.engine.estimate_size(*bounds))
+            case _:
+                assert_never(request)
 
     async def _load(self, fetch: FetchStates) -> list[ReplicaState | None]:
         """Load the stored state of the requested keys, up to the request's size limit. A corrupt key yields None.

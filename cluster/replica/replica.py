@@ -109,7 +109,7 @@ class Replica:
         elif type(request) is ReadRecord:
             self._reply(entry.ticket, respond, token, _read_reply(entry.state.record, request.value))
         else:
-            reply = self._decide(request, entry)  # type: ignore[arg-type]
+            reply = self._decide(request, entry)
             self._reply(entry.ticket, respond, token, reply)
 
     def handle_accepts(self, batch: AcceptMany, respond: Respond, token: int) -> None:
@@ -312,7 +312,7 @@ class Replica:
         on disk.
         """
         state = entry.state
-        highest = max(request.record.ballot, request.next_ballot) if type(request) is Accept else request.ballot  # type: ignore[union-attr]
+        highest = max(request.record.ballot, request.next_ballot) if type(request) is Accept else request.ballot
         if highest >= self._clock.credible_max:
             return Unhealthy("Invalid ballot: it is more than a year ahead, so the proposer's clock is wrong")
         self._clock.absorb(highest)
@@ -321,7 +321,6 @@ class Replica:
                 self.weak_accepts[self._trees.partition_of(request.key)] += 1
             decision = self._accept_function()(state, request)
         else:
-            assert type(request) is Prepare
             decision = self._acceptor.prepare(state, request)
         if decision.state is not state:
             self.states.write(request.key, entry, state.record, decision)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import assert_never
 
 from msgspec.structs import replace
 
@@ -27,7 +28,15 @@ from kvstore.cluster.model.intents import (
     txn_record_of,
 )
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationFailed, OperationResult
-from kvstore.cluster.model.requests import Conflict, NodeOverloaded, NoDiskSpace, ReplicasUnavailable, Unknown
+from kvstore.cluster.model.requests import (
+    Conflict,
+    InvalidFence,
+    NodeOverloaded,
+    NoDiskSpace,
+    ReplicasUnavailable,
+    Unknown,
+    WriteOk,
+)
 from kvstore.cluster.protocol.messages.replication import (
     Change,
     ChangeOutcome,
@@ -48,6 +57,7 @@ from kvstore.cluster.transactions.outcomes import (
     TransactionOutcome,
     TransactionRequest,
     TxnCompleted,
+    TxnKeyReused,
     in_partition_of,
 )
 from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY, LockStrategy, LockStrategyChooser
@@ -173,7 +183,7 @@ class TransactionService:
             return TxnCompleted(TxnApplied([outcome]), outcome.replicas)
         if isinstance(outcome, Conflict | InvalidValue):
             return TxnCompleted(OperationFailed(0, outcome), outcome.replicas)
-        assert isinstance(outcome, ReplicasUnavailable | NodeOverloaded | Unknown), outcome
+        assert not isinstance(outcome, WriteOk | ReadBackResult), outcome
         return outcome
 
     async def _run_batch(self, batch: Sequence[PendingTransaction]) -> Sequence[TransactionOutcome | None]:
@@ -192,7 +202,12 @@ class TransactionService:
                 return [TxnCompleted(TxnApplied([result]), replicas) for result in results]
             case Unknown() as unknown:
                 return [unknown] * len(batch)
-        return [None] * len(batch)
+            case TxnCompleted() | TxnKeyReused() | NotYetSupported() | InvalidFence():
+                return [None] * len(batch)
+            case ReplicasUnavailable() | NodeOverloaded() | NoDiskSpace():
+                return [None] * len(batch)
+            case outcome:
+                assert_never(outcome)
 
     async def _run_with_retries(self, pending: PendingTransaction) -> TransactionOutcome:
         """Run attempts of one transaction until an attempt has no conflict or the time for locking runs out."""

@@ -29,6 +29,7 @@ its attempts, including client retries, can store the outcome.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import assert_never
 
 from msgspec.structs import replace
 
@@ -53,7 +54,7 @@ from kvstore.cluster.model.operations import (
     OperationResult,
     evaluate,
 )
-from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown
+from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
@@ -183,14 +184,16 @@ class Transaction:
         If an operation on the key fails, such as a comparison, the whole transaction fails, even if the other keys are
         not locked yet.
         """
-        if not isinstance(outcome, ReadBackResult | Conflict):
-            # An overloaded primary has not locked the key, and a needless unlock would only add to its load.
-            if not isinstance(outcome, NodeOverloaded):
-                self.intents[key] = None
-            return outcome if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else BUSY
+        if isinstance(outcome, NodeOverloaded):
+            return outcome  # The primary has not locked the key, and a needless unlock would only add to its load.
+        if isinstance(outcome, ReplicasUnavailable | Unknown | WriteOk | OperationResult | InvalidValue):
+            self.intents[key] = None
+            return outcome if isinstance(outcome, ReplicasUnavailable) else BUSY
         self._replicas = outcome.replicas
         if isinstance(outcome, Conflict):
             return OperationFailed(self._indexes_by_key[key][0], outcome)
+        if not isinstance(outcome, ReadBackResult):
+            assert_never(outcome)
         if (intent := intent_of(outcome.record)) is None:
             failed = evaluate(self._operations_on(key), outcome.record, NONE)
             assert isinstance(failed, OperationFailed), "a key is left unlocked only if one of its operations fails"

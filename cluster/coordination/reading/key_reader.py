@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from typing import assert_never
 
 from msgspec.structs import replace
 
@@ -27,9 +28,11 @@ from kvstore.cluster.model.requests import (
     ReadRequest,
     ReplicasUnavailable,
     TimedOut,
+    Unknown,
 )
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
+from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime import tasks
 from kvstore.cluster.runtime.tasks import call_safely
@@ -231,8 +234,10 @@ class _ReadRun:
             call_safely(
                 self._reader.finish_weak_read, self._request, result.record, names, remaining_s, self._on_outcome
             )
-        else:
+        elif isinstance(result, Agreed):
             call_safely(self._on_outcome, ReadOk(result.record, len(names), names))
+        else:
+            assert_never(result)
         ReadRepair(context, self._topology, self._request.key).begin(result.record, self._read.held)
 
     def _on_read_back(self, outcome: ChangeOutcome) -> None:
@@ -246,8 +251,10 @@ class _ReadRun:
             call_safely(self._on_outcome, ReadOk(outcome.record, len(names), names))
         elif isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
             call_safely(self._on_outcome, outcome)
-        else:
+        elif isinstance(outcome, ReadBackResult | Unknown | LoggedResult):
             self._on_timeout()
+        else:
+            assert_never(outcome)
 
     def _on_timeout(self) -> None:
         replied = self._topology.names(self._read.held)

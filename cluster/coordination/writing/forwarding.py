@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import cast
+from typing import assert_never, cast
 
 from msgspec.structs import replace
 
@@ -23,8 +23,8 @@ from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import Merge, PutChange
-from kvstore.cluster.model.intents import blocks_other_writes
+from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
+from kvstore.cluster.model.intents import TransactionStep, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
@@ -121,8 +121,10 @@ class ForwardedWrites(HasDeadline):
             self._report_unknown(self._finish())
         elif isinstance(change, Merge):
             self._try_next_node(replace(self._batch, on_outcomes=partial(_report_in_doubt, self._batch)))
-        else:
+        elif isinstance(change, ReadBack | TransactionStep | Compute):
             self._try_next_node(self._batch)
+        else:
+            assert_never(change)
 
     def _try_next_node(self, batch: ChangeBatch) -> None:
         self._resubmit(batch, self._finish(), (*self._rejected_by, self._primary))

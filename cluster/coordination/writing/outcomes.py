@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import assert_never
+
 from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
 from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import Compute, ComputeResult, Merge, PutChange
-from kvstore.cluster.model.intents import WriteIntent
+from kvstore.cluster.model.changes import Compute, ComputeResult, Merge, PutChange, ReadBack
+from kvstore.cluster.model.intents import AllowExpiry, CommitOrAbort, ResolveIntent, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import Conflict, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
@@ -21,21 +23,24 @@ def outcome_of(
     change: Change | Compute, result: Chosen | ChangeRejected, names: tuple[str, ...]
 ) -> ChangeOutcome | ComputeResult:
     """Convert the result of a write's Paxos run to the outcome for the client. `names` are the replicas involved."""
-    match change, result:
-        case Compute(), _:
+    match change:
+        case PutChange() | Merge() if isinstance(result, Chosen):
+            return WriteOk(result.record.version, len(names), names)
+        case PutChange():
+            return change.conflict(result.record, names)
+        case AtomicOperation() if isinstance(result, Chosen):
+            return change.outcome(result.base, result.record.version, names)
+        case AtomicOperation():
+            return change.outcome(result.record, NONE, names)
+        case Compute():
             return ComputeResult(result.record, isinstance(result, Chosen))
-        case PutChange() | Merge(), Chosen(record):
-            return WriteOk(record.version, len(names), names)
-        case PutChange() as put, _:
-            return put.conflict(result.record, names)
-        case AtomicOperation() as operation, Chosen(record, _, previous):
-            return operation.outcome(previous, record.version, names)
-        case AtomicOperation() as operation, _:
-            return operation.outcome(result.record, NONE, names)
-        case WriteIntent(operations=[operation]), _ if not is_intent(result.record):
-            if isinstance(conflict := operation.outcome(result.record, NONE, names), Conflict):
-                return conflict  # cas_queue.py adds a queue ticket to this conflict.
-    return ReadBackResult(result.record, names)
+        case WriteIntent(operations=[operation]) if not is_intent(result.record):
+            outcome = operation.outcome(result.record, NONE, names)  # cas_queue.py adds a queue ticket to a conflict.
+            return outcome if isinstance(outcome, Conflict) else ReadBackResult(result.record, names)
+        case Merge() | ReadBack() | WriteIntent() | ResolveIntent() | CommitOrAbort() | AllowExpiry():
+            return ReadBackResult(result.record, names)
+        case _:
+            assert_never(change)
 
 
 def replicate_and_report(

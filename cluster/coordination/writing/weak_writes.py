@@ -20,6 +20,7 @@ the other writes of its event loop iteration. If that round fails, the write's o
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import assert_never
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext, ProtocolDriver
 from kvstore.cluster.coordination.hints import HintedHandoff, StoreDisplaced
@@ -265,8 +266,10 @@ class _WeakWriteRun(HasDeadline):
             self._untrack()
             self._set_record(self._writer.new_record(self._write, above=result.highest))
             self.start(is_any_replica_up=True)
-        else:
+        elif isinstance(result, WriteBlocked):
             self.on_too_few_acks()
+        else:
+            assert_never(result)
 
     # -- enough replicas have accepted the write ---------------------------------------------------------------------
 

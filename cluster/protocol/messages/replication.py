@@ -11,7 +11,7 @@ the frame except an UnderEpoch.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import ClassVar
+from typing import ClassVar, final
 
 import msgspec
 
@@ -191,6 +191,7 @@ class ScanReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
 # -- requests --------------------------------------------------------------------------------------------------
 
 
+@final
 class ReadRecord(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """Asks a replica for its record of a key. If `value` is False, the replica leaves the value out."""
 
@@ -229,6 +230,7 @@ class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9)
     """
 
 
+@final
 class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """Asks a replica to store a record (phase 2 of Paxos), and to promise `next_ballot` unless that is NONE."""
 

@@ -20,12 +20,12 @@ may still receive it, the write is neither reported as successful nor restarted.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator
-from typing import cast
+from typing import assert_never, cast
 
 import msgspec
 
 from kvstore.cluster.model.changes import Merge
-from kvstore.cluster.model.requests import Unknown, WriteOk
+from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
@@ -38,6 +38,7 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest, Step
 from kvstore.cluster.protocol.writes.extra_replication import ExtraReplication
+from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.record import Record
 
@@ -199,8 +200,10 @@ class WeakWrite:
         if isinstance(outcome, WriteOk | ReadBackResult):
             self.acknowledged_by.update(outcome.replicas)
             self.version = self._version_after(outcome)
-        elif not isinstance(outcome, Unknown):
+        elif isinstance(outcome, ReplicasUnavailable | NodeOverloaded | LoggedResult):
             self.may_be_applied = was_possibly_applied
+        elif not isinstance(outcome, Unknown):
+            assert_never(outcome)
         return outcome
 
     def _version_after(self, merge: WriteOk | ReadBackResult) -> int:

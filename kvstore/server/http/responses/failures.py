@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, assert_never
 
 from kvstore.api.error_mapping import conflict_error
 from kvstore.api.sessions import version_lost_error
@@ -77,6 +77,8 @@ def failure_problem(
             if verb == "written":  # The client can compare this version with the key's to see if the write was applied.
                 fields["version"] = None if version is None else version_text(version)
             return Problem("outcome-unknown", detail, outcome="unknown", needed=needed, got=got, **fields)
+        case _:
+            assert_never(outcome)
 
 
 def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Exception, verb: str = "read") -> Problem:

@@ -148,7 +148,8 @@ def _read(operation: Operation, current: KeyEntry | None) -> KeyEntry | None:
             raise OperationFailed(f"key {_quoted(key)} exists")
         case "get" | "get-or-empty" | "check-index" | "check-session" | "check-not-exists", _:
             return current
-    raise OperationFailed(f"unknown KV verb {_quoted(operation.verb)}")
+        case _:
+            raise OperationFailed(f"unknown KV verb {_quoted(operation.verb)}")
 
 
 def _quoted(text: str) -> str:

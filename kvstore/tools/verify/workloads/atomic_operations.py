@@ -198,4 +198,5 @@ def _comparable_result(result: object) -> object:
             return read_fields(result)
         case Written():
             return write_fields(result)
-    return result
+        case _:
+            return result

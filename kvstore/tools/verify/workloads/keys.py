@@ -72,6 +72,8 @@ class RegisterWorkload(Workload):
                 await put(worker, key, worker.new_value(), level)
             case OperationKind.DELETE:
                 await delete(worker, key, level)
+            case _:
+                raise ValueError(f"Unsupported operation: the register workload cannot run {kind}")
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
         """Yield a strong read of every key that the workload may have used."""
