@@ -8,11 +8,12 @@ transaction on few pages:
     records_to_purge   (hash bucket, purge time, hash). New entries go to the end of their bucket, and garbage
                        collection reads only the entries that are old enough.
 
-Older releases created both indexes on the hash alone. migration.py replaces those legacy indexes. Until it has done so,
-every query must pass through for_legacy_indexes().
+legacy_indexes.py handles the databases of older releases, which have other indexes.
 """
 
 from __future__ import annotations
+
+import sqlite3
 
 from kvstore.storage.ballot import COUNTER_BITS, EPOCH_MS, NODE_ID_BITS
 from kvstore.storage.keyspace import HASH_BITS
@@ -59,10 +60,6 @@ INDEXES = {
         f"WHERE {MAY_BE_PURGED}"
     ),
 }
-LEGACY_INDEXES = {
-    "records_by_place": "CREATE INDEX records_by_place ON records (place)",
-    "records_to_purge": f"CREATE INDEX records_to_purge ON records (place) WHERE {MAY_BE_PURGED}",
-}
 
 PLANNER_STATISTICS = (
     "ANALYZE sqlite_master",  # This creates the table sqlite_stat1 without reading any records.
@@ -98,8 +95,16 @@ HAS_SAME_PURGE_TIME = (
 RESET_INVALID_SHARD = f"UPDATE records SET shard = 0 WHERE rowid = ? AND NOT coalesce(shard & {SHARDS - 1} = shard, 0)"
 
 
-def for_legacy_indexes(sql: str) -> str:
-    """Rewrite a query for a database that still has the legacy indexes. The query returns the same rows."""
-    for condition in (IN_ANY_SHARD, IS_DUE_FOR_PURGE, HAS_SAME_SHARD, HAS_SAME_PURGE_TIME):
-        sql = sql.replace(condition, "")
-    return sql
+def has_column(connection: sqlite3.Connection, name: str) -> bool:
+    """Return True if the records table has this column. Older releases do not add `history` or `shard`."""
+    return any(column[1] == name for column in connection.execute("PRAGMA table_info(records)"))
+
+
+def create_indexes(connection: sqlite3.Connection) -> None:
+    """Add the `shard` column and create or replace the indexes, as part of the caller's transaction."""
+    if not has_column(connection, "shard"):
+        connection.execute(f"ALTER TABLE records ADD COLUMN {SHARD_COLUMN}")
+    for name in INDEXES:
+        connection.execute(f"DROP INDEX IF EXISTS {name}")
+    for statement in (*INDEXES.values(), *PLANNER_STATISTICS):
+        connection.execute(statement)

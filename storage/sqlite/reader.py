@@ -28,8 +28,8 @@ from kvstore.storage.keyspace import end_of_prefix, hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
-from kvstore.storage.sqlite.indexes import for_legacy_indexes
 from kvstore.storage.sqlite.inline_reader import InlineReader
+from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes
 from kvstore.storage.sqlite.purgeable import find_purgeable, find_purgeable_in_table_order
 from kvstore.storage.sqlite.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
@@ -69,7 +69,7 @@ class SqliteReader:
         self._loads, self._scans, self._scrubs = self._connections
         self._inline: InlineReader | None = None
         self.has_legacy_indexes = False
-        """True if the database still has the indexes of an older release (see indexes.py)."""
+        """True if the database still has the indexes of an older release (see legacy_indexes.py)."""
 
     @classmethod
     async def open(cls, database: Path, cache_bytes: int, daemon_thread: WorkerThread) -> SqliteReader:

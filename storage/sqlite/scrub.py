@@ -19,8 +19,8 @@ from kvstore.storage.engine import CorruptRow, CorruptState, Pause, RepairFailed
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption
-from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD, for_legacy_indexes
-from kvstore.storage.sqlite.migration import has_column, has_legacy_indexes
+from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD, has_column
+from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes, has_legacy_indexes
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, hint_of, state_of
 
 ROWS_PER_STEP = 16

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from kvstore.storage.engine import DataDirectoryCorrupt, DataDirectoryUnusable
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.indexes import create_indexes
 from kvstore.storage.sqlite.integrity import blob_checksum, directory_checksum, matches_checksum
 from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, pack_entry
-from kvstore.storage.sqlite.migration import create_indexes
 from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
 
 

@@ -33,13 +33,13 @@ from kvstore.storage.sqlite.checkpoints import Checkpointer
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME, DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed, roll_back, rollback_on_error
 from kvstore.storage.sqlite.in_place_promises import in_place_promise_statements
-from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS
+from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS, has_column
 from kvstore.storage.sqlite.integrity import directory_checksum, matches_checksum, metadata_checksum
 from kvstore.storage.sqlite.journals.journal_slots import CorruptJournalEntry, JournalSlots
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan
-from kvstore.storage.sqlite.migration import has_column, has_legacy_indexes, migrate_indexes
+from kvstore.storage.sqlite.legacy_indexes import has_legacy_indexes, migrate_indexes
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.reserve import DiskReserve
 from kvstore.storage.sqlite.rows import SqlRow, decode_text

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from os.path import commonprefix
 
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, ProtocolContext
+from kvstore.cluster.coordination.reading import legacy_scans
 from kvstore.cluster.coordination.reading.range_comparison import (
     Blocks,
     MergedBlock,
@@ -28,10 +28,10 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
-from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult, Scan, ScanReply
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult, ScanReply
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.storage.ballot import NONE
-from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery, block_of
+from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery
 
 COMPARED_ROWS = 4_096
 """The number of stored rows in a block that is compared key by key."""
@@ -231,7 +231,7 @@ class RangeReader:
 
         requests: dict[int, PeerRequest] = {
             node_id: self._context.for_epoch(
-                topology.epoch, ReadRange(query) if self._reads_ranges(node_id) else _as_scan(query)
+                topology.epoch, ReadRange(query) if self._reads_ranges(node_id) else legacy_scans.as_scan(query)
             )
             for node_id in node_ids
         }
@@ -240,25 +240,7 @@ class RangeReader:
             self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=SLOW_REPLICA_S
         )
         return {
-            node_id: reply.block if isinstance(reply, RangeReply) else _as_block(reply, query)
+            node_id: reply.block if isinstance(reply, RangeReply) else legacy_scans.as_block(reply, query)
             for node_id, reply in replies.items()
             if isinstance(reply, RangeReply | ScanReply)
         }
-
-
-def _as_scan(query: RangeQuery) -> Scan:
-    """Express a forward query as the Scan request that nodes without RANGE_PROTOCOL understand."""
-    start = query.keys.start
-    after = None
-    if start:  # Keys never contain 0xFF, so no key lies between `after` and `start`.
-        after = start[:-1] + bytes([start[-1] - 1, 0xFF]) if start[-1] else start[:-1]
-    return Scan(commonprefix([start, query.keys.end]) or b"", after, query.limit, query.bytes_max > 0)  # noqa: RUF071
-
-
-def _as_block(reply: ScanReply, query: RangeQuery) -> RangeBlock:
-    """Convert an older node's page of records to the block that a current node would have sent."""
-    entries = [entry for entry in reply.entries if entry.key in query.keys]
-    block = block_of(entries, query)
-    if block.last is None and not reply.complete and len(entries) == len(reply.entries):
-        block.last = entries[-1].key
-    return block

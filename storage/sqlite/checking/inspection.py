@@ -30,7 +30,7 @@ from kvstore.storage.sqlite.integrity import blob_checksum, directory_checksum, 
 from kvstore.storage.sqlite.journals.journal_slots import CorruptJournalEntry
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
-from kvstore.storage.sqlite.migration import has_column, has_legacy_indexes
+from kvstore.storage.sqlite.legacy_indexes import LEGACY_INDEXES, for_legacy_indexes, has_legacy_indexes
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SqlRow, format_key
 from kvstore.storage.sqlite.scrub import NEEDS_NEW_DATABASE, scrub_step
@@ -142,8 +142,8 @@ class Inspection:
             for (sql,) in stored
         ]
         wanted = [sql for sql in schema.TABLES if sql != schema.STATE_JOURNAL or version >= schema.SCHEMA_VERSION]
-        is_legacy = any(sql.split() in defined for sql in indexes.LEGACY_INDEXES.values())
-        wanted += (indexes.LEGACY_INDEXES if is_legacy else indexes.INDEXES).values()
+        is_legacy = any(sql.split() in defined for sql in LEGACY_INDEXES.values())
+        wanted += (LEGACY_INDEXES if is_legacy else indexes.INDEXES).values()
         changed = [sql.split()[2] for sql in wanted if sql.split() not in defined]
         if read_pragma(self._connection, "application_id") != schema.APPLICATION_ID:
             if defined and len(changed) == len(wanted) and not (self._directory / LOCK_NAME).exists():
@@ -202,14 +202,14 @@ class Inspection:
             )
 
     async def _check_rows(self) -> None:
-        has_history = has_column(self._connection, "history")
+        has_history = indexes.has_column(self._connection, "history")
         is_legacy = has_legacy_indexes(self._connection)
 
         async def fetch(sql: str, parameters: Sequence[Any]) -> list[SqlRow]:
             if not has_history:  # A check never changes the database, so it cannot add the column.
                 sql = sql.replace(schema.VALUE_AND_HISTORY, "value")
             if is_legacy:
-                sql = indexes.for_legacy_indexes(sql)
+                sql = for_legacy_indexes(sql)
             return self._connection.execute(sql, parameters).fetchall()
 
         total = None

@@ -12,7 +12,7 @@ import pytest
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.sqlite import indexes, migration
+from kvstore.storage.sqlite import legacy_indexes
 from kvstore.storage.sqlite.checking.inspection import Inspection
 from tests.integration.storage.database_files import (
     TABLE_LEAF,
@@ -33,7 +33,7 @@ STATES = {b"%d" % number: accepted(5, b"value %04d" % number) if number % 10 els
 async def database(tmp_path: Path) -> Path:
     """Return a database with the columns and indexes that older releases create."""
     database = await write_database(tmp_path, StorageBatch(STATES))
-    for name, definition in indexes.LEGACY_INDEXES.items():
+    for name, definition in legacy_indexes.LEGACY_INDEXES.items():
         run_sql(database, f"DROP INDEX {name}")
         run_sql(database, definition)
     run_sql(database, "ALTER TABLE records DROP COLUMN shard")
@@ -43,7 +43,7 @@ async def database(tmp_path: Path) -> Path:
 
 def is_migrated(database: Path) -> bool:
     with closing(sqlite3.connect(database)) as connection:
-        return not migration.has_legacy_indexes(connection)
+        return not legacy_indexes.has_legacy_indexes(connection)
 
 
 def findings_of(directory: Path) -> list[str]:
@@ -69,7 +69,7 @@ async def write_and_query(directory: Path) -> str | None:
 
 async def test_migration_waits_for_a_start_with_enough_disk_space(database: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(migration, "FREE_BYTES_MIN", 1 << 60)
+        patch.setattr(legacy_indexes, "FREE_BYTES_MIN", 1 << 60)
         assert "free disk space" in (await write_and_query(database.parent) or "")
     assert not is_migrated(database)
     await assert_check_finds_nothing(database)
@@ -88,14 +88,14 @@ def test_migration_that_runs_out_of_space_changes_nothing(database: Path) -> Non
     before = run_sql(database, "SELECT * FROM sqlite_master")
     with closing(sqlite3.connect(database, isolation_level=None)) as connection:
         connection.execute("PRAGMA max_page_count = 1")
-        assert "full" in (migration.migrate_indexes(connection, database.parent, free_bytes=1 << 40) or "")
+        assert "full" in (legacy_indexes.migrate_indexes(connection, database.parent, free_bytes=1 << 40) or "")
         assert not connection.in_transaction
     assert run_sql(database, "SELECT * FROM sqlite_master") == before
     assert integrity_check(database) == "ok"
 
 
 async def test_corrupt_row_is_repaired_before_the_migration(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(migration, "FREE_BYTES_MIN", 1 << 60)
+    monkeypatch.setattr(legacy_indexes, "FREE_BYTES_MIN", 1 << 60)
     flip_bit_in_pages(database, b"value 0123", TABLE_LEAF)
     engine = await open_engine(database.parent)
     (corrupt,) = (await engine.scrub(0, len(STATES))).corrupt

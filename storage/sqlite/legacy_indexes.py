@@ -1,4 +1,8 @@
-"""The migration that replaces the legacy indexes of an older release's database with those of indexes.py."""
+"""Supports the databases of older releases, which created both indexes of indexes.py on the key hash alone.
+
+migrate_indexes() replaces these legacy indexes when a node starts. Until it has succeeded, every query must pass
+through for_legacy_indexes().
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,10 @@ from pathlib import Path
 from kvstore.storage.sqlite import indexes
 from kvstore.storage.sqlite.errors import roll_back
 
+LEGACY_INDEXES = {
+    "records_by_place": "CREATE INDEX records_by_place ON records (place)",
+    "records_to_purge": f"CREATE INDEX records_to_purge ON records (place) WHERE {indexes.MAY_BE_PURGED}",
+}
 FREE_BYTES_PER_ROW = 128
 """The free disk space that the migration requires for each row.
 
@@ -19,25 +27,22 @@ FREE_BYTES_MIN = 256 * 1024
 """The free disk space that the migration requires in addition, for the pages that it changes in any database."""
 
 
-def has_column(connection: sqlite3.Connection, name: str) -> bool:
-    """Return True if the records table has this column. Older releases do not add `history` or `shard`."""
-    return any(column[1] == name for column in connection.execute("PRAGMA table_info(records)"))
-
-
 def has_legacy_indexes(connection: sqlite3.Connection) -> bool:
     """Return True unless the database has both indexes of indexes.INDEXES."""
     defined = {sql for (sql,) in connection.execute("SELECT sql FROM sqlite_master")}
     return not defined.issuperset(indexes.INDEXES.values())
 
 
-def create_indexes(connection: sqlite3.Connection) -> None:
-    """Add the `shard` column and create or replace the indexes, as part of the caller's transaction."""
-    if not has_column(connection, "shard"):
-        connection.execute(f"ALTER TABLE records ADD COLUMN {indexes.SHARD_COLUMN}")
-    for name in indexes.INDEXES:
-        connection.execute(f"DROP INDEX IF EXISTS {name}")
-    for statement in (*indexes.INDEXES.values(), *indexes.PLANNER_STATISTICS):
-        connection.execute(statement)
+def for_legacy_indexes(sql: str) -> str:
+    """Rewrite a query for a database that still has the legacy indexes. The query returns the same rows."""
+    for condition in (
+        indexes.IN_ANY_SHARD,
+        indexes.IS_DUE_FOR_PURGE,
+        indexes.HAS_SAME_SHARD,
+        indexes.HAS_SAME_PURGE_TIME,
+    ):
+        sql = sql.replace(condition, "")
+    return sql
 
 
 def migrate_indexes(connection: sqlite3.Connection, directory: Path, free_bytes: int) -> str | None:
@@ -68,7 +73,7 @@ def _replace_indexes(connection: sqlite3.Connection, free_bytes: int) -> str | N
         if free_bytes < needed:
             return f"it needs {needed} bytes of free disk space, but only {free_bytes} are free"
         connection.execute("BEGIN IMMEDIATE")
-        create_indexes(connection)
+        indexes.create_indexes(connection)
     except sqlite3.DatabaseError as error:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
