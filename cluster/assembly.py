@@ -116,7 +116,7 @@ class NodeComponents(ABC):
             clock_offset_max_s: The largest tolerated difference between the wall clocks of two nodes.
             disk_reserve_bytes: The free disk space below which the node becomes read-only.
             hints_bytes_max: The size limit of hints and displaced writes together.
-            scrub_period_s: The period of the background check of stored checksums.
+            scrub_period_s: The period of the scrub.
             anti_entropy_interval_s: The time between two anti-entropy rounds.
             purge_after_s: The minimum age at which a tombstone is purged.
             move_bytes_per_s: The bandwidth limit of rebalancing.
@@ -340,7 +340,7 @@ class NodeComponents(ABC):
         self.displaced_writes.add(key, record)
 
     def _on_undelivered_write(self, partition: int, version: int) -> None:
-        """Tell the tombstone collector about a write that this node has stored for later delivery.
+        """Tell the tombstone collector about a hint or a displaced write that this node has stored.
 
         Tombstones that are newer than the write must not be purged until the write has been delivered.
         """
@@ -350,7 +350,7 @@ class NodeComponents(ABC):
         self.heartbeats.send_to_all()
 
     def _watermark_of(self, key: bytes) -> int:
-        """Return the ballot up to which some replica may have purged the tombstones of the key's partition."""
+        """Return the highest GC watermark that any replica of the key may have."""
         partition = self.trees.partition_of(key)
         watermark = self.watermarks.gc_watermarks.get(partition, 0)
         committed_barrier = self.replica.barriers.committed_ballot(partition)
@@ -363,17 +363,17 @@ class NodeComponents(ABC):
         self.rebalancer.restart_cleanup()  # A recovery may have fetched rows of partitions that have since moved away.
 
     def _prepared_expired_up_to(self) -> int:
-        """Return the age limit for Paxos ballots that were promised in advance, as the highest expired ballot."""
+        """Return the age limit for prepared ballots, as the highest expired ballot."""
         self._check_isolation()
         return self.ballots.ballot_at_age(PREPARED_MS_MAX)
 
     def _check_isolation(self) -> None:
-        """Discard the cached Paxos promises if this node was out of contact long enough to be replaced as primary."""
+        """Discard the prepared ballots if this node was out of contact long enough to be replaced as primary."""
         if self._clock.monotonic_s() - self._majority_seen_s > ISOLATED_S:
             self._discard_prepared_ballots()
 
     def _discard_prepared_ballots(self) -> None:
-        """Forget all Paxos ballots that replicas promised in advance, because another node may have used higher ones.
+        """Forget all prepared ballots, because another node may have used higher ones.
 
         Replicas would reject writes under the old ballots, and those writes would end with an unknown outcome.
         """

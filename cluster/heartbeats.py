@@ -75,7 +75,6 @@ class Heartbeats:
             await asyncio.sleep(STARTUP_INTERVAL_S if is_starting else HEARTBEAT_INTERVAL_S)
 
     def send_to_all(self) -> None:
-        """Send one heartbeat to every other member."""
         heartbeat = self._new_heartbeat()
         on_reply = partial(self._on_reply, self._clock.monotonic_s(), self._state_loss.boot_id)
         for node_id in self._peers:

@@ -198,7 +198,6 @@ class ClusterNode(NodeComponents):
 
     @cached_property
     def dispatcher(self) -> RequestDispatcher:
-        """The table of handlers for requests from other nodes."""
         return RequestDispatcher(self)
 
     @cached_property

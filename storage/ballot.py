@@ -49,7 +49,6 @@ def unix_ms_of(ballot: int) -> int:
 
 
 def node_id_of(ballot: int) -> int:
-    """Return the id of the node that issued a ballot."""
     return ballot & (NODE_IDS_MAX - 1)
 
 

@@ -83,8 +83,7 @@ class RowSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fences: int = 0
     """The digest of the key's fencing tokens, or 0 if it has none."""
     requests: int = 0
-    """The digest of the key's log of recent idempotent writes. Replicas can have different logs under the same ballot.
-    """
+    """The digest of the key's request log. Replicas can have different logs under the same ballot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +222,7 @@ class StorageEngine(Protocol):
         """The node's committed metadata entries, by name."""
 
     async def open(self) -> None:
-        """Lock and check the data directory, and load its random id, its commit count and the node's metadata.
+        """Lock and check the data directory, and load its incarnation, its commit count and the node's metadata.
 
         Raises DataDirectoryLocked, DataDirectoryUnusable or DataDirectoryCorrupt. The last is also raised for a
         directory on which `mark_corrupt` was called.

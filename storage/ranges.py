@@ -55,7 +55,6 @@ class KeyRange(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_empty(self) -> bool:
-        """True if the range can contain no key."""
         return self.start >= self.end
 
     def through(self, key: bytes) -> KeyRange:

@@ -109,11 +109,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self if merged is self.fences else replace(self, fences=merged)
 
     def without_fences(self) -> Record:
-        """Return a copy without the key's fencing tokens and log of idempotent writes, or `self` if it has neither."""
+        """Return a copy without the key's fencing tokens and request log, or `self` if it has neither."""
         return self if self.fences is None and self.requests is None else replace(self, fences=None, requests=None)
 
     def with_inherited_requests(self, earlier: Record) -> Record:
-        """Return a copy whose log of recent idempotent writes also lists those of the record `earlier`.
+        """Return a copy whose request log also has the entries of the record `earlier`.
 
         Return `self` if that adds nothing.
         """
@@ -141,7 +141,7 @@ class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     record: Record | None = None
     """The record that the replica accepted last. Its ballot never exceeds `promised`."""
     watermark: Ballot = NONE
-    """For a key without a record, the ballot up to which garbage collection has purged tombstones (the GC watermark).
+    """For a key without a record, the GC watermark: the ballot up to which tombstones have been purged.
 
     Any write to the key up to this ballot counts as deleted. The watermark is stored per partition and not per key. It
     is NONE if the key has a record.

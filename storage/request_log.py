@@ -45,10 +45,10 @@ class RequestLog(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     entries: tuple[LoggedRequest, ...] = ()
     forgotten_ms: int = 0
-    """Writes whose request ids were created up to this time may have been dropped from the key's log of recent writes.
+    """Writes whose request ids were created up to this time may have been dropped from the key's request log.
     """
     is_partial: bool = False
-    """True if this log of recent writes may be incomplete, because the record was written without reading the previous
+    """True if this log may be incomplete, because the record was written without reading the previous
     one.
     """
 
@@ -58,8 +58,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def inherit_requests(log: RequestLog | None, earlier: RequestLog | None) -> RequestLog | None:
-    """Return the log of recent idempotent writes for a new record, given the log `earlier` of the record that it
-    replaces.
+    """Return the request log for a new record, given the log `earlier` of the record that it replaces.
 
     A complete `log` already accounts for all earlier writes. If `log` is partial or missing, the earlier writes are
     added to it. Their results are left out, because it is unknown whether a majority ever accepted the earlier record.
@@ -84,5 +83,5 @@ def inherit_requests(log: RequestLog | None, earlier: RequestLog | None) -> Requ
 
 
 def request_log_digest(log: RequestLog | None) -> int:
-    """Return a checksum by which replicas compare a key's log of recent idempotent writes, or 0 if there is no log."""
+    """Return a checksum by which replicas compare a key's request log, or 0 if there is no log."""
     return 0 if log is None else crc32(_encode(log)) + 1

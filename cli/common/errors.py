@@ -68,7 +68,6 @@ EXIT_CODE_BY_ERROR: tuple[tuple[type[errors.KvstoreError], ExitCode], ...] = (
 
 
 def exit_code_of(error: errors.KvstoreError) -> ExitCode:
-    """Return the exit code for an error that the client raised."""
     if error.code == "not-found" and not _is_unknown_path(error):
         return ExitCode.NOT_FOUND
     # A node's error response always has a code, so a response without one came from another server.

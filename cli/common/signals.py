@@ -38,7 +38,6 @@ class _SignalState:
         self.task: asyncio.Task[Any] | None = None
         """The task that `run()` is running, or None outside `run()`."""
         self.signal_count = 0
-        """The number of signals received so far."""
         self.is_stopping = False
         """True once a signal has asked the command to stop."""
         self.is_output_incomplete = False

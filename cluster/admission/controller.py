@@ -152,7 +152,6 @@ class AdmissionController:
         return self.in_flight >= self.limit
 
     def begin(self, count: int = 1) -> None:
-        """Record that `count` requests have started."""
         self.in_flight += count
 
     def begin_batch(self, count: int, now_s: float) -> None:

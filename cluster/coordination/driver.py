@@ -139,7 +139,7 @@ class ProtocolContext:
         self.submit: Submit = _coordinator_missing
         """The function that sends a write to the primary of its key. `route_changes_through` sets this attribute."""
         self.epoch = epoch
-        """The version number (epoch) of the cluster topology that this node currently uses."""
+        """The epoch of the topology that this node currently uses."""
 
     def route_changes_through(self, submit: Submit) -> None:
         """Register the coordinator's function that sends a write to the primary of its key.

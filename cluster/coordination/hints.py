@@ -369,7 +369,7 @@ class HintedHandoff:
 
     @property
     def only_copy_count(self) -> int:
-        """The number of hints that may be the only copy of their write."""
+        """The number of only-copy hints."""
         return len(self._entries) - len(self._droppable)
 
     def oldest_version(self, partition: int) -> int | None:

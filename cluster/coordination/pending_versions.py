@@ -17,11 +17,9 @@ class PendingVersions:
         self._by_partition: defaultdict[int, dict[Hashable, int]] = defaultdict(dict)
 
     def add(self, partition: int, write_id: Hashable, version: int) -> None:
-        """Record an undelivered write with the given version."""
         self._by_partition[partition][write_id] = version
 
     def remove(self, partition: int, write_id: Hashable) -> None:
-        """Forget a write that has been delivered or dropped."""
         self._by_partition[partition].pop(write_id, None)
 
     def oldest(self, partition: int) -> int | None:

@@ -32,7 +32,6 @@ class NodeServices:
     tasks: Tasks
     topology: Callable[[], Topology]
     node_id: int
-    """The id of this node."""
 
     def holds_partition(self, partition: int) -> bool:
         """Return True if this node has a replica of the partition. An invalid partition number gives False."""

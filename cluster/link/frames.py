@@ -209,7 +209,6 @@ class FramedConnection(asyncio.Protocol):
         raise NotImplementedError
 
     def fail(self, reason: str) -> None:
-        """Close the connection and report the reason."""
         raise NotImplementedError
 
     def send_frame(self, payload: bytes) -> None:
@@ -255,7 +254,6 @@ class Outbox(Generic[Message]):
             self.flush()
 
     def flush(self) -> None:
-        """Send all queued messages now."""
         if self._items:
             items = self._items
             self._items = []

@@ -60,7 +60,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
     """The cluster id. A node that has never been a member sends the name of the cluster that it wants to join."""
     name: str
     incarnation: str
-    """The random id of the node's data directory, a dot, and a random id that changes whenever the process restarts.
+    """The incarnation of the node's data directory, a dot, and a random id that changes whenever the process restarts.
 
     Both ids share one field because older releases have no second field. Those releases send only the first id.
     """

@@ -108,7 +108,6 @@ class PeerListener:
         return add_length_prefix(encode_handshake(HandshakeRejected(TLS_ONLY)))
 
     async def stop(self) -> None:
-        """Stop listening and close all incoming connections."""
         if self._server is not None:
             self._server.close()
         for connection in list(self._connections):

@@ -263,15 +263,12 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         return self._socket.get_extra_info(name, default)
 
     def is_reading(self) -> bool:
-        """Return True if the underlying socket is being read."""
         return self._socket.is_reading()
 
     def pause_reading(self) -> None:
-        """Stop reading from the underlying socket."""
         self._socket.pause_reading()
 
     def resume_reading(self) -> None:
-        """Resume reading from the underlying socket."""
         self._socket.resume_reading()
 
     def get_write_buffer_size(self) -> int:

@@ -79,7 +79,6 @@ class ReplicatedRegisters:
 
     @property
     def majority(self) -> int:
-        """Return the number of replicas that form a majority."""
         return self.topology().majority
 
     def is_primary_of_key(self, key: bytes) -> bool:

@@ -68,7 +68,6 @@ class NodeHealth:
         """Called when the last health flag of this node has been cleared."""
 
     def set_flag(self, flag: HealthFlag, reason: str) -> None:
-        """Set a health flag on this node, with the reason to report in rejections."""
         self._reasons[flag] = reason
         self.flags |= flag
 
@@ -101,7 +100,6 @@ class NodeHealth:
 
     @property
     def reasons(self) -> list[str]:
-        """Return the reasons for all health flags that are set on this node."""
         return list(self._reasons.values())
 
     def _first_reason(self, flags: HealthFlag) -> str | None:

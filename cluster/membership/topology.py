@@ -168,12 +168,10 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def by_node_id(self) -> dict[int, Member]:
-        """Return the members, indexed by node id."""
         return {member.node_id: member for member in self.members}
 
     @cached_property
     def by_name(self) -> dict[str, Member]:
-        """Return the members, indexed by node name."""
         return {member.name: member for member in self.members}
 
     @cached_property

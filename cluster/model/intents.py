@@ -47,8 +47,6 @@ BUSY = NodeOverloaded(0.05)
 
 
 class TxnAttempt(Struct, frozen=True, array_like=True):
-    """Identifies one attempt to run a transaction."""
-
     record_key: bytes
     """The internal key that stores the transaction's outcome. All attempts and retries of one request share this key.
     """
@@ -116,8 +114,7 @@ class TxnOutcome(Struct, frozen=True, array_like=True):
     versions: dict[bytes, int]
     """For each key, the version of the write that the transaction committed."""
     fingerprint: bytes
-    """A hash of the request in the format of older releases. It detects an idempotency key reused for another request.
-    """
+    """The request's legacy fingerprint. It detects an idempotency key reused for another request."""
     result: TxnApplied | OperationFailed
     """The result that is replayed when the request is retried."""
     versioned_fingerprint: bytes = b""

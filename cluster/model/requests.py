@@ -35,8 +35,6 @@ from kvstore.storage.request_log import RequestId
 
 
 class ConditionKind(IntEnum):
-    """The kinds of condition that a strong write can have."""
-
     ALWAYS = 0
     IF_VERSION = 1
     """The key must have a value with exactly the given version."""

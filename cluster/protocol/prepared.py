@@ -25,11 +25,11 @@ from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.request_log import RequestLog, request_log_digest
 
 PREPARED_MS_MAX = 60_000
-"""How long a Paxos ballot that was promised in advance stays usable. The ballot's timestamp becomes the timestamp of
-the write's version, so it must not be too old: users see it, and weak writes are ordered by it.
+"""How long a prepared ballot stays usable. The ballot's timestamp becomes the timestamp of the write's version, so it
+must not be too old: users see it, and weak writes are ordered by it.
 """
 PREPARED_MAX = 131_072
-"""The maximum number of keys for which a Paxos ballot that was promised in advance is cached.
+"""The maximum number of keys for which a prepared ballot is cached.
 
 The number matches how many small records fit in the record cache. Each entry takes about 250 bytes, or 32 MB in total.
 The next write of an evicted key needs one more round trip.
@@ -46,15 +46,11 @@ class PreparedBallot(NamedTuple):
     ballot: int
     base: Record | None
     watermark: int = NONE
-    """If the key has no record: the ballot up to which tombstones were purged. The key may have been deleted before
-    then.
-    """
+    """If the key has no record: the GC watermark, below which the key may have been deleted."""
 
 
 RecordSummary = tuple[int, int, int]
-"""Identifies a replica's record without its value, as (ballot, hash of the key's recent request ids, ballot up to which
-tombstones were purged).
-"""
+"""Identifies a replica's record without its value, as (ballot, hash of the request log, GC watermark)."""
 
 
 def summary_of(record: Record | None, watermark: int) -> RecordSummary:
@@ -79,7 +75,7 @@ def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Rec
 
 
 class PreparedBallots:
-    """Caches, for each key, a Paxos ballot that a majority promised in advance. The oldest is evicted first."""
+    """Caches one prepared ballot for each key. The oldest is evicted first."""
 
     def __init__(
         self, own_state: Callable[[bytes], ReplicaState | None], expired_up_to: Callable[[], int] = lambda: NONE
@@ -95,8 +91,8 @@ class PreparedBallots:
         self._ballots: dict[bytes, tuple[int, int, int, RequestLog | None]] = {}
         """For each key, the promised ballot and three fields that identify the key's record at the time of the promise.
 
-        The three fields are the record's ballot, the hash of its fencing tokens, and its log of request ids. For a key
-        without a record, the hash is replaced by the ballot up to which tombstones were purged.
+        The three fields are the record's ballot, the hash of its fencing tokens, and its request log. For a key without
+        a record, the hash is replaced by the GC watermark.
         """
 
     def put(self, key: bytes, ballot: int, base: Record | None, watermark: int = NONE) -> None:
@@ -110,8 +106,7 @@ class PreparedBallots:
             self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences) if base.fences else 0, base.requests)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
-        """Remove and return the ballot that was promised in advance for the key, or None if it is missing or out of
-        date.
+        """Remove and return the prepared ballot for the key, or None if it is missing or out of date.
 
         A caller that takes many ballots can call expired_up_to() once and pass the result.
         """
@@ -128,10 +123,10 @@ class PreparedBallots:
         return PreparedBallot(entry[0], record)
 
     def discard_all(self, keys: Iterable[bytes]) -> None:
-        """Discard the ballots that were promised in advance for these keys, if there are any."""
+        """Discard the prepared ballots for these keys, if there are any."""
         for key in self._ballots.keys() & keys:
             del self._ballots[key]
 
     def clear(self) -> None:
-        """Discard all ballots that were promised in advance. This is required whenever a key's replicas change."""
+        """Discard all prepared ballots. This is required whenever a key's replicas change."""
         self._ballots.clear()

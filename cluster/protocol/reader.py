@@ -42,8 +42,6 @@ Steps = Generator[SendRequest | Backoff, Replies, Agreed | NeedsReadBack]
 
 
 class StrongRead:
-    """Runs one linearizable read of one key."""
-
     def __init__(
         self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...], votes: VoteCounter = len
     ) -> None:

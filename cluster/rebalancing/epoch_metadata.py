@@ -1,4 +1,4 @@
-"""The metadata that a node stores when it joins a cluster or enters a new epoch (a new version of the topology)."""
+"""The metadata that a node stores when it joins a cluster or enters a new epoch."""
 
 from __future__ import annotations
 

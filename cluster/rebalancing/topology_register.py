@@ -1,9 +1,9 @@
 """The consensus register in which the members choose the cluster's next topology.
 
-Each epoch (version of the topology) has its own register, which uses the same Paxos code as ordinary keys. The register
-holds the staged membership change until a next topology is chosen, and never changes after that. So if an operator's
-commit races with another commit, or the switch to the new replicas races with an abort, exactly one wins. A member that
-knows the next epoch stops voting in the old one, and replies with the new topology instead.
+Each epoch has its own register, which uses the same Paxos code as ordinary keys. The register holds the staged
+membership change until a next topology is chosen, and never changes after that. So if an operator's commit races with
+another commit, or the switch to the new replicas races with an abort, exactly one wins. A member that knows the next
+epoch stops voting in the old one, and replies with the new topology instead.
 
 A member that has lost state has also lost its votes in this register. It recovers them from the other members before it
 votes again.

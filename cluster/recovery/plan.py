@@ -49,8 +49,7 @@ class RecoveryPlan:
     to_drop: list[bytes] = field(default_factory=list)
     """The keys to remove from the recovering replica, because the others deleted them and purged the tombstones.
 
-    Only this replica holds these keys, and their records are no newer than the GC watermark, the ballot up to which
-    tombstones were purged.
+    Only this replica holds these keys, and their records are no newer than the GC watermark.
     """
     to_keep: list[bytes] = field(default_factory=list)
     """The keys that only the recovering replica holds, and that are too new to have been deleted and purged elsewhere.

@@ -138,7 +138,7 @@ class Quarantine:
     def _is_being_rewritten(self, key: bytes) -> bool:
         """Return True if a corrupt key is being overwritten now.
 
-        If that write fails, the next background check for corruption finds the key again.
+        If that write fails, the next scrub finds the key again.
         """
         is_recovering = self._trees.partition_of(key) in self._health.recovering
         return is_recovering or key in self._in_progress or self._states.is_being_written(key)

@@ -60,7 +60,6 @@ class RecoveryRounds:
         """The highest ballot that each peer has reported, by node id."""
 
     def note_peer_ballot(self, node_id: int, ballot: int) -> None:
-        """Record the highest ballot that a peer knows of."""
         self.peer_ballots[node_id] = max(ballot, self.peer_ballots.get(node_id, 0))
 
     def quorum_check(self, partition: int) -> Callable[[Collection[int]], bool]:

@@ -18,7 +18,7 @@ from kvstore.cluster.runtime.traffic import TrafficMeter
 from kvstore.storage.engine import CorruptRow, StorageEngine, StorageError
 
 STEP_ROWS = 250
-"""The number of rows that the background check for corruption reads in one batch."""
+"""The number of rows that the scrub reads in one batch."""
 INDEX_STEP_ROWS = 64
 """One query of the search for lost rows at the end of a sweep costs about as much as checking this many rows."""
 ROWS_PER_S = 5_000

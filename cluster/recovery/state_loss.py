@@ -79,10 +79,10 @@ class StateLossDetector:
 
         Args:
             services: The shared components of this node.
-            traffic: The measure of client traffic, for which the background check for corrupt rows slows down.
+            traffic: The measure of client traffic, for which the scrub slows down.
             directory_identity: A string that differs between a data directory and any copy of that directory.
             clock_offset_max_s: The largest tolerated offset of a node's wall clock.
-            scrub_period_s: The period of the background check for corrupt rows.
+            scrub_period_s: The period of the scrub.
             on_changed: Called when this node's health flags have changed, and peers should be notified at once.
             on_lost: Called when this node is found to have lost state.
         """

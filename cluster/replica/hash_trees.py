@@ -78,7 +78,6 @@ class HashTrees:
         return hash_of(key) * self._leaf_count >> HASH_BITS
 
     def partition_of(self, key: bytes) -> int:
-        """Return the partition that contains the key."""
         return partition_of(key, self.partitions)
 
     def replace_digest(self, position: int, before: int, after: int) -> tuple[int, int]:
@@ -146,7 +145,6 @@ class HashTrees:
         return list(self._sums[partition * LEAVES : (partition + 1) * LEAVES])
 
     def leaves_of(self, partition: int) -> range:
-        """Return the numbers of the leaves in a partition's hash tree."""
         return range(partition * LEAVES, (partition + 1) * LEAVES)
 
     def partition_bounds(self, partition: int) -> tuple[int, int]:

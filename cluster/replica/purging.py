@@ -27,8 +27,6 @@ With fewer rows, a purge would not keep up with clients that delete keys in batc
 
 @dataclass(slots=True, eq=False)
 class _Purge:
-    """The purge of one partition."""
-
     partition: int
     watermark: int
     expired_before_ms: int

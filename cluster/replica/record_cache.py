@@ -31,8 +31,7 @@ that a key that is written constantly does not block the eviction of all others.
 STALE_KEYS_MAX = 1_024
 """The cache's eviction queue is rebuilt when its stale keys outnumber the cached keys by more than this."""
 REQUEST_BYTES = 200
-"""The approximate memory for one entry in a key's log of recent idempotent writes. The log itself counts as one more.
-"""
+"""The approximate memory for one entry in a key's request log. The log itself counts as one more."""
 FENCE_BYTES = 200
 """The approximate memory for one fencing token in a record: the lock name, the number and the dictionary slot."""
 
@@ -171,7 +170,6 @@ class RecordCache:
         self.size_bytes += growth
 
     def remove(self, key: bytes) -> None:
-        """Remove the key from the cache, if it is cached."""
         entry = self._entries.pop(key, None)
         if entry is not None:
             self.size_bytes -= entry.size

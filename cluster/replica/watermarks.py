@@ -29,7 +29,7 @@ class PartitionWatermarks:
         """Load each partition's tombstone GC watermark and partition-wide Paxos promise from the node metadata."""
         self._partition_of = partition_of
         self.gc_watermarks = _read_ballots(metadata, _WATERMARK_PREFIX)
-        """For each partition that has one, the GC watermark: the ballot up to which tombstones may be purged."""
+        """For each partition that has one, the GC watermark."""
         self.promises = _read_ballots(metadata, _PROMISE_PREFIX)
         """For each partition that has one, the ballot of a Paxos promise that covers all keys of the partition."""
 
@@ -51,9 +51,7 @@ class PartitionWatermarks:
         return ReplicaState(promised, state.record, watermark)
 
     def raise_watermark(self, partition: int, ballot: int) -> tuple[str, bytes]:
-        """Raise the ballot up to which a partition's tombstones may be purged. Return the metadata entry for the caller
-        to store.
-        """
+        """Raise a partition's GC watermark. Return the metadata entry for the caller to store."""
         self.gc_watermarks[partition] = max(ballot, self.gc_watermarks.get(partition, NONE))
         return _WATERMARK_PREFIX + str(partition), str(self.gc_watermarks[partition]).encode()
 

@@ -19,10 +19,7 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The Clock that reads the operating system's clocks."""
-
     def wall_ms(self) -> int:
-        """Return the Unix time in milliseconds."""
         return time.time_ns() // 1_000_000
 
     monotonic_s = staticmethod(time.monotonic)

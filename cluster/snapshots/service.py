@@ -63,8 +63,6 @@ PAGE_KEYS = 4_000
 
 
 class SnapshotEntries(Struct, frozen=True):
-    """One page of a snapshot."""
-
     entries: list[SnapshotEntry]
     """The keys that have a value or fencing tokens, in key order."""
     last: bytes | None

@@ -19,7 +19,7 @@ class TxnIdempotencyKey(Struct, frozen=True):
     name: bytes
     """The caller's identity combined with the idempotency key that the caller sent. It is the same in every retry."""
     fingerprint: bytes
-    """A hash of the request in the format with which older releases tell a retry from a different request."""
+    """The legacy fingerprint, with which older releases tell a retry from a different request."""
     is_unique: bool = False
     """True if this idempotency key is never used for a request on other keys.
 
@@ -80,9 +80,8 @@ class TxnCompleted(Struct, frozen=True):
 class TxnKeyReused(Struct, frozen=True):
     """Reports that an idempotency key seems to have been used for a different request. This attempt wrote nothing.
 
-    Only the request hash in the format of older releases was compared, and that hash depends on node settings. The
-    request can therefore still be a true retry that was first sent to a node with other settings. The HTTP layer
-    decides that.
+    Only the legacy fingerprint was compared, and it depends on node settings. The request can therefore still be a true
+    retry that was first sent to a node with other settings. The HTTP layer decides that.
     """
 
     stored_outcome: TxnOutcome

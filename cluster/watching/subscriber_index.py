@@ -24,7 +24,6 @@ class SubscriberIndex:
         self._lengths[len(prefix)] += 1
 
     def remove(self, prefix: bytes, subscriber: WatchSubscriber) -> None:
-        """Unregister a subscriber that was added with `prefix`."""
         del self.by_prefix[prefix][subscriber]
         if not self.by_prefix[prefix]:
             del self.by_prefix[prefix]
@@ -44,7 +43,6 @@ class SubscriberIndex:
         ]
 
     def all(self) -> list[WatchSubscriber]:
-        """Return the subscribers of all prefixes."""
         return [subscriber for subscribers in self.by_prefix.values() for subscriber in subscribers]
 
 

@@ -1,4 +1,4 @@
-"""The log of recent key changes in the file backend's SQLite file, which watches read.
+"""The change log in the file backend's SQLite file, which watches read.
 
 The first watch creates the log's table. Until then, writes are not logged.
 """

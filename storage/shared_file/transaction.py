@@ -59,7 +59,7 @@ class ReadTransaction:
 
     @cached_property
     def changes(self) -> FileChangeLog:
-        """The file's log of recent key changes, which watches read."""
+        """The file's change log, which watches read."""
         return FileChangeLog(self._connection)
 
     def entry(self, key: bytes) -> Record | None:

@@ -130,9 +130,7 @@ class SqliteEngine:
         return DataDirectory(directory).set_aside()
 
     async def open(self) -> None:
-        """Start the writer thread, open the database, replay the journal of recent writes and open the read
-        connections.
-        """
+        """Start the writer thread, open the database, replay the state journal and open the read connections."""
         assert self._thread is None, "open() must be called only once"
         self._thread = WorkerThread("kvstore-writer")
         try:
@@ -187,9 +185,7 @@ class SqliteEngine:
         await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan, update))
 
     async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
-        """Return the committed state of each key, from the journal of recent writes if it is there, or else from the
-        table.
-        """
+        """Return the committed state of each key, from the state journal if it is there, or else from the table."""
         reader = self._usable_reader()
         found, rest = self._load_journalled(keys) if len(self._journal) else ({}, keys)
         loaded = await reader.load(rest, values=values) if rest else {}
@@ -210,7 +206,7 @@ class SqliteEngine:
         return None if rows is None else found | rows
 
     def _load_journalled(self, keys: Sequence[bytes]) -> tuple[dict[bytes, ReplicaState], Sequence[bytes]]:
-        """Return the states of the keys that are in the journal of recent writes, and the other keys."""
+        """Return the states of the keys that are in the state journal, and the other keys."""
         found = {
             key: state if state.watermark == NONE else ReplicaState(state.promised, state.record)
             for key, state in self._journal.get_many(keys).items()
@@ -323,7 +319,7 @@ class SqliteEngine:
     async def expiring(
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
     ) -> list[tuple[bytes, int]]:
-        """List the keys that expire within a time range, from the records table and the journal of recent writes."""
+        """List the keys that expire within a time range, from the records table and the state journal."""
         journalled = [
             (key, state.record.expires_at_ms)
             for key, state in self._journal.all().items()

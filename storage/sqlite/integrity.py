@@ -115,7 +115,7 @@ def metadata_checksum(name: str, value: bytes) -> int:
 
 
 def directory_checksum(incarnation: str, commit_sequence: int) -> int:
-    """Return the checksum of a data directory's random id and its count of commits."""
+    """Return the checksum of a data directory's incarnation and its count of commits."""
     return crc32(_LENGTH.pack(commit_sequence) + incarnation.encode())
 
 

@@ -29,5 +29,4 @@ def verify_setting(setting: PragmaSetting, rows: Sequence[SqlRow]) -> None:
 
 
 def read_pragma(connection: sqlite3.Connection, name: str) -> int:
-    """Return the value of an integer PRAGMA."""
     return int(connection.execute(f"PRAGMA {name}").fetchone()[0])

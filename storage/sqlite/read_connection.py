@@ -17,7 +17,6 @@ from kvstore.storage.sqlite.thread import WorkerThread
 
 
 def read_only_uri(database: Path) -> str:
-    """Return the SQLite URI that opens a database for reading only."""
     return f"{database.absolute().as_uri()}?mode=ro&cache=private"
 
 

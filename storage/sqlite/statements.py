@@ -32,8 +32,8 @@ _HINT_DROPS = sql_by_size(schema.drop_hints)
 def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int | None) -> list[Statement]:
     """Return the SQL statements that write a batch, except for the hash tree leaves, which LeafSums writes.
 
-    `plan` says which of the batch's keys go to the journal of recent writes and which go directly to the records table.
-    `shard` is the shard of the rows that are inserted, or None if the database has the legacy indexes.
+    `plan` says which of the batch's keys go to the state journal and which go directly to the records table. `shard` is
+    the shard of the rows that are inserted, or None if the database has the legacy indexes.
     """
     statements: list[Statement] = []
     # The two lists never share a statement. If a key is in both, its direct state must be written last.

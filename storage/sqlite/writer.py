@@ -68,7 +68,7 @@ class SqliteWriter:
         self.metadata: dict[str, bytes] = {}
         self.leaf_sums = LeafSums()
         self.journalled: dict[bytes, ReplicaState] = {}
-        """The key states that were replayed from the journal of recent writes when the database was opened."""
+        """The key states that were replayed from the state journal when the database was opened."""
         self.last_entry = 0
         self.journal_slots = JournalSlots()
         self.legacy_indexes_reason: str | None = None

@@ -53,7 +53,6 @@ class Diagnosis:
         return {member: count for member, count in shared.items() if count}
 
     def other_replicas_of(self, key: bytes) -> list[str]:
-        """Return the names of the other nodes that store `key`."""
         names = self.topology.names(self.topology.replicas_of(key)) if self.topology else ()
         return [name for name in names if name != self.name]
 

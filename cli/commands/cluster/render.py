@@ -97,7 +97,6 @@ def show_loss(loss: DataLoss, output: str | None) -> None:
 
 
 def _print_if_json(response: msgspec.Struct, output: str | None) -> bool:
-    """Print a response as JSON if JSON output is selected, and return whether it was printed."""
     if wants_json(output):
         show_fields(msgspec.to_builtins(response), output)
         sys.stdout.flush()  # A long wait may follow.

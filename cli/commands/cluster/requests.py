@@ -68,7 +68,7 @@ class MembershipClient:
         return await self._send("POST", path, msgspec.json.encode(fields), response_type, CHANGE_TIMEOUT_S)
 
     async def all_have_reached(self, epoch: int) -> bool:
-        """Return whether all responding members have reached `epoch`, a version number of the cluster's membership."""
+        """Return whether all responding members have reached `epoch`."""
         await self._refresh()
         return all(overview.epoch >= epoch for overview in self._overviews.values() if overview.is_member)
 

@@ -52,7 +52,6 @@ _CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLO
 
 
 def _parent_directories(paths: Iterable[str]) -> set[str]:
-    """Return all ancestor directories of the given relative paths."""
     return {path[:index] for path in paths for index, character in enumerate(path) if character == "/"}
 
 

@@ -61,8 +61,6 @@ class SkippedFile:
 
 @dataclass
 class TransferReport:
-    """The result of an import or an export."""
-
     counts: dict[str, int]
     """The number of keys with each outcome of an import or export. "unchanged" means that the destination already had
     the same value, content type and expiry time. "gone" is the number of keys that an export listed at its start, but

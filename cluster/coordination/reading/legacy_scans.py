@@ -9,7 +9,6 @@ from kvstore.storage.ranges import RangeBlock, RangeQuery, block_of
 
 
 def as_scan(query: RangeQuery) -> Scan:
-    """Express a forward query as a Scan request."""
     start = query.keys.start
     after = None
     if start:  # Keys never contain 0xFF, so no key lies between `after` and `start`.

@@ -63,8 +63,6 @@ Failure = TimedOut | ReplicasUnavailable | NodeOverloaded
 
 @dataclass(slots=True)
 class _PageRead:
-    """The state of one attempt to read a page."""
-
     topology: Topology
     request: ListRequest
     deadline_s: float
@@ -80,8 +78,6 @@ class _PageRead:
 
 
 class KeyLister:
-    """Executes list requests."""
-
     def __init__(
         self,
         context: ProtocolContext,

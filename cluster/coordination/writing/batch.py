@@ -53,7 +53,6 @@ class ChangeBatch(msgspec.Struct, eq=False):
         return min(self.deadline_s, self.hint_at_s)
 
     def pending(self, index: int = 0) -> PendingWrite:
-        """Return the batch's write at `index` as a PendingWrite."""
         key, change = self.changes[index]
         return PendingWrite(self, index, key, change, self.deadline_s)
 
@@ -68,7 +67,6 @@ class PendingWrite(msgspec.Struct, eq=False):
 
     batch: ChangeBatch
     index: int
-    """The index of this write in `batch.changes`."""
     key: bytes
     change: Change | Compute
     deadline_s: float

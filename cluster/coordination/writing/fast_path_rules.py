@@ -41,7 +41,7 @@ class FastPathRules:
             prepared: The ballots that this node has prepared in advance.
             contention: Tells whether other nodes may be writing a key.
             unprepared: The additional rules for retry-safe puts.
-            watermark_of: Returns the ballot up to which tombstones of a key's partition may have been purged.
+            watermark_of: Returns the highest GC watermark that any replica of a key may have.
             known_state: Returns a key's state in this node's replica, or None if that would need a disk read.
         """
         self._prepared = prepared

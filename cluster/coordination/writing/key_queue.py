@@ -66,7 +66,6 @@ class KeyQueue(HasDeadline):
         return 0.0
 
     def join(self, write: PendingWrite) -> None:
-        """Add a write to the back of the queue."""
         self.waiting.append(write)
         self.deadline_s = min(self.deadline_s, write.deadline_s)
 

@@ -320,7 +320,7 @@ class Primary:
     def _prepared_accept(
         self, key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int
     ) -> Accept | None:
-        """Return the Paxos accept message for a write, using a ballot that the replicas promised in advance.
+        """Return the Paxos accept message for a write, using a prepared ballot.
 
         If the write needs a full Paxos run instead, return None and keep the ballot for later use.
         """

@@ -46,7 +46,7 @@ ACCEPT_OVERHEAD_BYTES = 100
 FENCE_OVERHEAD_BYTES = 12
 """The estimated encoded size of a fencing token without its lock name."""
 REQUEST_BYTES = 64
-"""The estimated encoded size of one entry in a key's log of recent request ids."""
+"""The estimated encoded size of one entry in a key's request log."""
 
 
 class TickBatch:

@@ -1,6 +1,6 @@
 """Decides when a put with a request id (an idempotency key) may skip the Paxos prepare phase.
 
-A put that skips the prepare cannot read the key's log of request ids, so it cannot tell whether it is a duplicate. It
+A put that skips the prepare cannot read the key's request log, so it cannot tell whether it is a duplicate. It
 must therefore never be ordered after another attempt of the same request. Request ids and ballots both contain a
 timestamp, and three rules use these timestamps:
 

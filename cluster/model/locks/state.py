@@ -124,7 +124,6 @@ def decode(value: bytes | None) -> LockState:
 
 
 def encode(state: LockState) -> bytes:
-    """Encode a lock's state as the value of its register."""
     return _encoder.encode(state)
 
 
@@ -137,8 +136,8 @@ def after_acquire(
     then still full, or if its holders set a different limit on simultaneous holders.
 
     A requester that already holds the lock keeps its grant, so a retry does not take a second place in a semaphore. Its
-    lease is renewed, because the client counts the lease from the retry, while other processes started timing it
-    earlier.
+    lease is renewed, because the client assumes that the lease began with the retry. Without a renewal, others would
+    time it from the first attempt, and could take the lock while the client still relies on it.
     """
     own = state.grant_for_token(request.token)
     if own is not None and own.identity not in expired:

@@ -32,8 +32,6 @@ class VoteDecision(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class VoteOutcome(msgspec.Struct, frozen=True, gc=False):
-    """The result of submitting a proposal to a vote."""
-
     decision: VoteDecision
     is_new: bool
     """True if this proposal decided the vote, and False if the vote had already been decided."""

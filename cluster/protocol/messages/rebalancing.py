@@ -31,7 +31,7 @@ class PrimaryHandoffRequest(msgspec.Struct, frozen=True, array_like=True, gc=Fal
 class ListPartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
     """The reply to ListPartition: a page of the replica's rows, and two ballots that apply to the whole partition.
 
-    `watermark` is the ballot up to which tombstones were purged, and `promise` is the Paxos promise for all keys.
+    `watermark` is the GC watermark, and `promise` is the Paxos promise for all keys.
     """
 
     rows: list[RowSummary]
@@ -85,7 +85,7 @@ class FetchStates(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54
 class RaiseWatermarks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=55):
     """Gives a new replica the old replicas' partition-wide limits, after it has received all the partition's keys.
 
-    `watermark` is the ballot up to which tombstones were purged, and `promise` is the Paxos promise for all keys.
+    `watermark` is the GC watermark, and `promise` is the Paxos promise for all keys.
     """
 
     reply_type: ClassVar[type] = RebalancingAck

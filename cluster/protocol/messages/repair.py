@@ -144,7 +144,6 @@ class Purged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=35):
     """The reply to Purge: the replica has deleted the tombstones up to the requested ballot, and stored that ballot."""
 
     rows: int
-    """The number of rows that were deleted."""
 
 
 class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
@@ -166,8 +165,8 @@ class PromiseRaised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     """The reply to RaisePromise: the replica has promised at least that ballot for every key of the partition."""
 
     watermark: Ballot
-    """The ballot up to which the replica has purged tombstones. If the replica lacks a key, all writes of that key up
-    to this ballot count as deleted.
+    """The replica's GC watermark. If the replica lacks a key, all writes of that key up to this ballot count as
+    deleted.
     """
 
 

@@ -64,9 +64,7 @@ class Promised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
 
     record: Record | None
     watermark: Ballot = NONE
-    """If the replica has no record of the key: the ballot up to which it has purged tombstones. No write up to this
-    ballot may be committed again.
-    """
+    """If the replica has no record of the key: its GC watermark. No write up to this ballot may be committed again."""
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):

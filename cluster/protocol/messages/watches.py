@@ -33,7 +33,7 @@ class ChangeLogPage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     """The log position from which to read the next page."""
     entries: list[ChangeLogEntry]
     is_contiguous: bool
-    """False if the replica's log of recent writes lacks the requested position, so that a watch may have missed writes.
+    """False if the replica's change log lacks the requested position, so that a watch may have missed writes.
     `position` is then the end of the log.
     """
     complete: bool = True

@@ -22,7 +22,7 @@ _FAST_PATH_CHANGES = PutChange | Compute | TransactionStep
 
 
 def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int) -> Accept | None:
-    """Return the Paxos accept for a write under a ballot that was promised in advance, or None if a full run is needed.
+    """Return the Paxos accept for a write under a prepared ballot, or None if a full run is needed.
 
     Sending the accept uses up the ballot. If no majority grants it, the caller must continue with Proposer.resume().
     """

@@ -139,7 +139,7 @@ class Proposer:
             clock_offset_max_ms: The most by which the time in the change may count as ahead of this node's time.
             votes: Counts the votes of a group of replicas.
             above: A lower bound for the ballots that the proposer uses.
-            watermark: Returns the ballot up to which the partition's tombstones may have been purged.
+            watermark: Returns the highest GC watermark that any replica of the key may have.
         """
         self.key = key
         self.change = change
@@ -164,7 +164,7 @@ class Proposer:
         self._sent_base: Record | None = None
         self._is_idempotent = isinstance(change, TransactionStep) or self._request_id is not None
         self._watermark = NONE
-        """The highest ballot up to which a replica has purged tombstones, according to the latest Paxos promises."""
+        """The highest GC watermark of any replica, according to the latest Paxos promises."""
         self.promised = 0
         """The number of replicas that granted the latest Paxos prepare."""
         self.accepted = 0
@@ -335,8 +335,8 @@ class Proposer:
     def _must_accept(self) -> bool:
         """Return True if this proposal must run both Paxos phases under a new ballot, although it changes no value.
 
-        Such a proposal repairs a replica that has promised a higher ballot. A ballot that was promised in advance would
-        be too low for that.
+        Such a proposal repairs a replica that has promised a higher ballot. A prepared ballot would be too low for
+        that.
         """
         return isinstance(self.change, ReadBack) and self.change.force_accept
 

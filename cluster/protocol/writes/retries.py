@@ -1,8 +1,8 @@
 """Makes strong writes safe to retry, by committing each write and its result in the same record.
 
 The idea comes from RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", 2015). Every
-attempt of a write carries the same RequestId, and the key's record has a log of recent request ids. All attempts follow
-the same rule, so even a proxy may repeat one:
+attempt of a write carries the same RequestId, and the key's record has a request log. All attempts follow the same
+rule, so even a proxy may repeat one:
 
     the key's log has the id and a result      return that result
     the log has the id for another operation   refuse the request, and change nothing
@@ -50,7 +50,7 @@ _decode = msgpack.Decoder(OperationResult | Conflict | InvalidValue).decode
 
 
 class RequestStatus(Enum):
-    """What is known about a request whose result is not in the key's log of recent request ids."""
+    """What is known about a request whose result is not in the key's request log."""
 
     NEW = "new"
     """The request has certainly not been applied."""
@@ -89,7 +89,7 @@ def look_up(base: Record | None, request_id: RequestId, watermark: int = NONE) -
 
 
 def is_forgotten(log: RequestLog, request_id: RequestId) -> bool:
-    """Return True if the request is so old that the key's log of recent request ids may have dropped it."""
+    """Return True if the request is so old that the key's request log may have dropped it."""
     return request_id.created_ms <= log.forgotten_ms
 
 
@@ -110,7 +110,7 @@ def logged_outcome(record: Record | None, request_id: RequestId, replicas: tuple
 
 
 def with_request_log(change: object, base: Record | None, record: Record) -> Record:
-    """Return the new `record` with the log of request ids copied from `base`, plus this write's id if it has one."""
+    """Return the new `record` with the request log copied from `base`, plus this write's id if it has one."""
     log = base.requests if base is not None else None
     if type(change) is PutChange and change.request_id is not None:
         log = _appended(log, change.request_id, record.version)
@@ -170,7 +170,7 @@ def _appended(log: RequestLog | None, request_id: RequestId, result: int | bytes
 
 
 def _pruned(entries: list[LoggedRequest], forgotten_ms: int, until_ms: int) -> RequestLog:
-    """Return a log of request ids without its oldest entries: those created up to `until_ms` or beyond ENTRIES_MAX."""
+    """Return a request log without its oldest entries: those created up to `until_ms` or beyond ENTRIES_MAX."""
     first = 0
     while first < len(entries) and (len(entries) - first > ENTRIES_MAX or entries[first].id.created_ms <= until_ms):
         forgotten_ms = max(forgotten_ms, entries[first].id.created_ms)

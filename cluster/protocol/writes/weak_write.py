@@ -98,7 +98,6 @@ class WeakWrite:
         concurrent atomic operation.
         """
         self.acknowledged_by: set[str] = set()
-        """The names of the replicas that acknowledged the write."""
         self.may_be_applied = False
         """True if any replica may have the write or may still receive it. The write must then not be reported as not
         applied.
@@ -221,7 +220,6 @@ class WeakWrite:
         self.acknowledged_by.update(map(self._name_of, node_ids))
 
     def is_acknowledged(self, reply: PeerResult) -> bool:
-        """Return True if the reply counts as an acknowledgement of the write."""
         return is_acknowledged(reply, self.record) and not self.has_future_version(reply)
 
     def needs_merge(self, reply: PeerResult) -> bool:

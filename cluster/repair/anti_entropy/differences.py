@@ -71,7 +71,7 @@ def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bo
     """Return True if a key differs only because one replica has purged its tombstone and the other has not yet.
 
     Repairing such a key would only bring back a tombstone that has to be purged again. An expired value counts as a
-    tombstone. `watermark` is the highest ballot up to which either replica has purged tombstones.
+    tombstone. `watermark` is the higher of the two replicas' GC watermarks.
     """
     row = difference.local or difference.remote
     if row is None or (difference.local is not None and difference.remote is not None) or row.ballot > watermark:

@@ -56,8 +56,6 @@ The limit matters if the primaries of many keys do not reply. The next compariso
 
 
 class _RepairOutcome(Enum):
-    """The result of the attempt to repair one key."""
-
     OBSOLETE = auto()
     """A replica's record changed after the comparison, so the difference that was found no longer applies."""
     REPAIRED = auto()

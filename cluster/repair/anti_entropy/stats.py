@@ -37,10 +37,8 @@ class ComparisonCounters(RepairTotals):
     """The anti-entropy counters of a single comparison, together with the keys that differed."""
 
     differed: set[bytes] = field(default_factory=set)
-    """The keys that differed in this comparison."""
 
     def note_difference(self, key: bytes) -> None:
-        """Record that a key differs between the replicas."""
         self.differed.add(key)
         self.keys_differed = len(self.differed)
 

@@ -148,7 +148,7 @@ class TombstoneCollector:
         )
 
     def highest_before_start(self) -> int:
-        """Return the highest ballot up to which this node can have agreed to purge tombstones before it last started.
+        """Return the highest GC watermark that this node can have agreed to before it last started.
 
         A restart makes the node forget such agreements (its committed barriers), but the other replicas may still purge
         up to that ballot.

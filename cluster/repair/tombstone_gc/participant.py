@@ -83,7 +83,7 @@ class GcParticipant:
             self._services.replica.partitions.raise_watermark(partition, watermark)
 
     def note_undelivered_write(self, partition: int, version: int) -> None:
-        """Tell tombstone GC about a write that this node has stored for later delivery (a hint or a displaced write).
+        """Tell tombstone GC about a hint or a displaced write that this node has stored.
 
         If a purge up to the write's version or beyond is being prepared, the write breaks its open barrier, which
         cancels that purge.

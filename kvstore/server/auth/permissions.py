@@ -35,7 +35,6 @@ class NameRange(NamedTuple):
     is_single: bool = False
 
     def contains(self, other: NameRange) -> bool:
-        """Return True if every name in the range `other` is also in this range."""
         return other == self if self.is_single else other.start.startswith(self.start)
 
 

@@ -39,7 +39,6 @@ class TokenRecord(msgspec.Struct, frozen=True):
     expires_ms: int | None = None
 
     def is_expired(self, now_ms: int) -> bool:
-        """Return True if the token has expired at the Unix time `now_ms`."""
         return self.expires_ms is not None and self.expires_ms <= now_ms
 
 

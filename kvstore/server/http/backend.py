@@ -153,7 +153,6 @@ class ClusterView(Protocol):
     """This node's current view of the cluster. Every method returns from memory and never blocks."""
 
     node_name: str
-    """The name of this node."""
     cluster_name: str
 
     def supports_request_ids(self) -> bool:

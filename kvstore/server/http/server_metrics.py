@@ -62,7 +62,6 @@ def register_connection_metrics(metrics: Metrics, listener: HttpListener) -> Non
 
 
 def register_watch_metrics(metrics: Metrics, streams: WatchStreams) -> None:
-    """Register the metrics for watches."""
     metrics.gauge("kvstore_watchers", "Open watch streams", lambda: len(streams.open))
     metrics.counter("kvstore_watch_events", "Watch events, counted once for each watcher", lambda: streams.events)
     metrics.counter("kvstore_watch_resets", "Reset events sent to watchers", lambda: streams.resets)

@@ -113,7 +113,6 @@ class Joiner:
 
 
 def peer_addresses(topology: Topology) -> list[HostPort]:
-    """Return the peer addresses of all members of a topology."""
     return [HostPort(member.peer_host, member.peer_port) for member in topology.members]
 
 

@@ -108,7 +108,6 @@ class RequestBackend:
             on_outcomes([(index, self._unavailable(request.needed)) for index, request in enumerate(requests)])
 
     async def transact(self, request: TransactionRequest) -> TransactionOutcome:
-        """Run a transaction and return its outcome."""
         if not self._state.is_serving:
             return self._unavailable(request.needed)
         return await self._cluster.transactions.execute(request)
@@ -136,7 +135,6 @@ class RequestBackend:
             ballots.absorb(version)
 
     async def list(self, request: ListRequest) -> ListOutcome:
-        """Return one page of a key listing."""
         if not self._state.is_serving:
             return self._unavailable(request.needed)
         return await self._cluster.page(request)

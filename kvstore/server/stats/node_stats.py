@@ -125,7 +125,6 @@ class NodeStats:
         self._history.record(self._cluster.context.clock.wall_ms() / 1000, *traffic_totals(snapshot.requests))
 
     def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
-        """Record the round-trip time of a heartbeat to a peer."""
         self._round_trips[node_id].add(round_trip_s)
 
     def round_trips(self) -> dict[str, LatencyStats]:

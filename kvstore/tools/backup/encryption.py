@@ -36,8 +36,6 @@ _NOT_A_KEY = "the file must contain one key of 32 bytes, as 64 hexadecimal digit
 
 @dataclass(frozen=True)
 class EncryptionKey:
-    """The secret key with which backups are encrypted."""
-
     secret: bytes = field(repr=False)
 
 

@@ -141,7 +141,6 @@ def _entry_sizes(entries: Sequence[SnapshotEntry]) -> list[int]:
 
 
 def entries_under(prefix: str, entries: list[SnapshotEntry]) -> list[SnapshotEntry]:
-    """Return the entries whose keys start with `prefix`."""
     encoded = prefix.encode()
     return [entry for entry in entries if entry.key.startswith(encoded)] if prefix else entries
 

@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The validated settings of a gateway."""
-
     host: str
     port: int
     tls: ssl.SSLContext | None

@@ -33,7 +33,6 @@ ATTEMPT_TIMEOUT_S = 20.0
 BACKOFF = BackoffSchedule(first_s=0.2, max_s=0.2)
 """The pause between attempts is constant and has no jitter."""
 TRANSIENT_ERRORS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
-"""The errors after which a request is retried."""
 REJECTIONS = (errors.BadRequest, errors.NotAllowed)
 """The errors with which a store permanently rejects a key."""
 PROBE_REJECTIONS = (*REJECTIONS, errors.DiskFull)

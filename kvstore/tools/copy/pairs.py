@@ -85,7 +85,6 @@ class PageBoundaries:
         self._section_keys = 0
 
     def add(self, chunk: Sequence[KeyPair]) -> None:
-        """Take note of the next keys of the listing."""
         self._section_keys += len(chunk)
         if self._section_keys > LIST_LIMIT_MAX:
             self.keys.append(chunk[0].key)

@@ -89,7 +89,6 @@ class NodeProcess:
         return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal to the process if it is running."""
         if self.pid is not None and self._process is not None:
             self._process.send_signal(number)
 

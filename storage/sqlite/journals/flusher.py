@@ -133,6 +133,6 @@ class JournalFlusher:
 def jitter_of(incarnation: str) -> float:
     """Return a factor that makes each node flush its journal at different times than the other replicas do.
 
-    The factor is derived from the data directory's random id, and lies between JITTER_MIN and JITTER_MAX.
+    The factor is derived from the data directory's incarnation, and lies between JITTER_MIN and JITTER_MAX.
     """
     return JITTER_MIN + (JITTER_MAX - JITTER_MIN) * int(incarnation[:4], 16) / 0xFFFF

@@ -53,8 +53,8 @@ class LeafSums:
         """Load the hash tree's leaf checksums from the database. If any stored row is corrupt, all of them count as
         corrupt.
 
-        `state_journal_changes` holds further leaf changes, which were stored in the journal of recent writes. They are
-        encoded, and indexed by commit number. Raises sqlite3.Error.
+        `state_journal_changes` holds further leaf changes, which were stored in the state journal. They are encoded,
+        and indexed by commit number. Raises sqlite3.Error.
         """
         changes = dict(state_journal_changes)
         flushed_up_to = 0

@@ -1,6 +1,4 @@
-"""Functions that read and replay the journal of recent writes. They raise CorruptJournalEntry, TypeError or
-sqlite3.Error.
-"""
+"""Functions that read and replay the state journal. They raise CorruptJournalEntry, TypeError or sqlite3.Error."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ from kvstore.storage.sqlite.journals.state_journal import decode_entry
 
 
 def read_slots(connection: sqlite3.Connection) -> tuple[JournalSlots, Iterator[tuple[int, bytes]]]:
-    """Read the journal of recent writes from the database.
+    """Read the state journal from the database.
 
     Return its reusable rows, and an iterator over the (number, content) of the entries that are not obsolete, in order.
     """

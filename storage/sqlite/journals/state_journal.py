@@ -47,7 +47,7 @@ VALUE_BYTES_MAX = 2_048
 ENTRY_BYTES_MAX = 1024 * 1024
 """A batch that would need a larger journal entry than this is a bulk load, and its rows are written directly."""
 FLUSH_ROWS = 16_384
-"""In a small database, the journal of recent writes is flushed to the table when it holds this many keys."""
+"""In a small database, the state journal is flushed to the table when it holds this many keys."""
 FLUSH_ROWS_MAX = 49_152
 """In a larger database, the journal may hold one key for each database page, up to this limit on its memory use.
 
@@ -57,7 +57,7 @@ stays the same only if the flush grows with the database.
 SORTED_RUN_KEYS = 2_048
 """New keys are sorted in runs of this length. A flush then only merges the runs, which blocks the event loop less."""
 FLUSH_BYTES = 16 * 1024 * 1024
-"""The journal of recent writes is flushed to the table when it reaches this many bytes. This bounds its memory use."""
+"""The state journal is flushed to the table when it reaches this many bytes. This bounds its memory use."""
 FLUSH_STEP = 1_024
 """The most rows that one transaction copies from the journal to the table, unless the flush falls behind the writes.
 

@@ -188,11 +188,9 @@ class SummaryCache:
         return sorted(filter(_first_update_of, self._intervals), key=_first_update_of)
 
     def remove(self, interval: Interval) -> None:
-        """Remove a range that is in the cache."""
         self._remove(bisect_left(self._starts, interval.start))
 
     def clear(self) -> None:
-        """Remove all ranges."""
         self._starts.clear()
         self._intervals.clear()
         self._summaries = 0

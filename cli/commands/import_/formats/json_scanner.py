@@ -55,7 +55,6 @@ class JsonScanner:
 
     @property
     def position(self) -> Position:
-        """The position of the cursor."""
         return Position(self._line, self._entry)
 
     def peek(self) -> str:

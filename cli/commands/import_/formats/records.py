@@ -19,7 +19,6 @@ VALUE_FIELDS = ("value", "value_base64")
 EXPIRY_FIELDS = ("expires_at", "expires_in", "ttl")
 """The fields that can say when a record expires."""
 IMPORTED_FIELDS = frozenset(("key", "content_type", *VALUE_FIELDS, *EXPIRY_FIELDS))
-"""The fields that an import uses."""
 KNOWN_FIELDS = IMPORTED_FIELDS | {"version", "size", "last_modified"}
 """The JSON fields that cause no warning. `list` and `get` print the additional ones, and the store sets them."""
 WARNINGS_MAX = 20
@@ -84,7 +83,6 @@ class Warnings:
     _found: dict[str, tuple[Position, int]] = field(default_factory=dict)
 
     def add(self, position: Position, text: str) -> None:
-        """Count one occurrence of a warning."""
         if text not in self._found and len(self._found) >= WARNINGS_MAX:
             text = "further warnings are not shown; fix those above, and run the command again"
         first, count = self._found.get(text, (position, 0))

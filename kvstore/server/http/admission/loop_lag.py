@@ -29,12 +29,10 @@ class LoopLagMonitor:
         """The median lag of the event loop over the last quarter of a second."""
 
     def start(self) -> None:
-        """Start measuring the lag of the running event loop."""
         self._due_s = time.monotonic() + LAG_INTERVAL_S
         self._timer = asyncio.get_running_loop().call_later(LAG_INTERVAL_S, self._sample)
 
     def stop(self) -> None:
-        """Stop measuring the lag of the event loop."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

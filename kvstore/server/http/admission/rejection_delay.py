@@ -69,8 +69,8 @@ failure, because an attempt can make clients open thousands of connections.
 BACKOFF_S_MAX = 20.0
 """The longest wait between two attempts to slow clients down by delaying 503 responses."""
 STALE_S = 1.0
-"""If no request is rejected for this long after a measurement interval, the overload is over and 503 responses are no
-longer delayed.
+"""The node stops delaying 503 responses when it has rejected no request for this long, counted from the end of the last
+measurement interval. Such a pause means that the overload is over.
 """
 
 

@@ -111,7 +111,6 @@ class ServerConnection(web.RequestHandler):
         self.aiohttp_busy = False
         """True if aiohttp has received bytes to which it has not responded yet."""
         self.aiohttp_serving = False
-        """True while aiohttp is handling a request."""
         self.pending_bytes = b""
         """The bytes that were passed to aiohttp and belong to requests that it has not started yet."""
         self.knows_boundaries = True

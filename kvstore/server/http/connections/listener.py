@@ -68,7 +68,6 @@ class HttpListener(web.Server):
             victim.force_close()
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
-        """Unregister a connection that has closed."""
         self.open.pop(cast(ServerConnection, handler), None)
         self.streams.discard(cast(ServerConnection, handler))
         if self._all_closed is not None and not self.open:

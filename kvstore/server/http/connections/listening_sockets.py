@@ -61,7 +61,6 @@ class ListeningSockets:
 
     @property
     def port(self) -> int:
-        """The TCP port that the server listens on."""
         port: int = self._servers[0].sockets[0].getsockname()[1]
         return port
 

@@ -55,8 +55,8 @@ from kvstore.storage.record import Record
 _SANDBOX = "Content-Security-Policy: sandbox\r\n"
 """The header that stops a stored HTML page from running scripts in this node's origin when a browser opens it."""
 QUEUE_TICKETS_MAX = 16
-"""The number of keys for which one connection remembers the client's place in the queue of competing conditional writes
-(the `KV-Turn` header). The limit bounds memory use.
+"""The number of keys for which one connection remembers the client's queue ticket (the `KV-Turn` header). The limit
+bounds memory use.
 """
 
 _encode = msgspec.json.Encoder().encode
@@ -109,7 +109,6 @@ class KeyHandlers:
         self._budget = service.budget
 
     async def get(self, context: RequestContext) -> None:
-        """Handle GET and HEAD of a key."""
         sessions.attach(context, context.name)
         self.begin_get(context, b"")
 
@@ -156,7 +155,6 @@ class KeyHandlers:
         self._write(context, write_headers, body)
 
     async def delete(self, context: RequestContext) -> None:
-        """Handle DELETE of a key."""
         write_headers = _parse_write_headers(context.request.headers, context.params.level, has_value=False)
         self._reject_if_hot_key(context, write_headers)
         await context.read_body(0)

@@ -20,7 +20,6 @@ class LeaseMessages:
     lost: str
     """The message for a token that does not hold the lease."""
     not_held: str
-    """The message for a lease that has no holder."""
     grant_unknown: str
     """The advice after a request for the lease with an unknown outcome. `{ttl}` stands for the lease's duration."""
     release_unknown: str

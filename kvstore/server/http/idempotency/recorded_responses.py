@@ -74,7 +74,7 @@ class _ResponseRecord(Struct, array_like=True):
     headers: str = ""
     compressed_body: bytes = b""
     versioned_fingerprint: bytes = b""
-    """A hash of the request in the newer format, used to detect a reused idempotency key. Older releases leave this
+    """The request's current fingerprint, which detects a reused idempotency key. Older releases leave this
     field empty and compare only `fingerprint`.
     """
 

@@ -47,8 +47,8 @@ class ClientInfo:
     certificate: str = ""
     """The common name in the client's TLS certificate, or empty if the client presented none."""
     queue_tickets: dict[bytes, int] = field(default_factory=dict)
-    """For each key on which this client's conditional write lost to another client, its place in the queue for the
-    retry (the KV-Turn header).
+    """For each key on which this client's conditional write lost to another client, the queue ticket for its retry
+    (the KV-Turn header).
     """
     transport: asyncio.BaseTransport | None = None
     connection: asyncio.BaseProtocol | None = None

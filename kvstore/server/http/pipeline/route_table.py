@@ -19,7 +19,6 @@ class RouteTable:
     by_prefix: Mapping[str, RoutesByMethod]
     """The routes whose path ends in a key or name, by path prefix. /v1/kv/ comes first because it is the busiest."""
     by_path: Mapping[str, RoutesByMethod]
-    """The routes that have a fixed path."""
 
     def find(self, path: str) -> tuple[RoutesByMethod, str]:
         """Return the routes for a path, and the percent-encoded key or name in it.

@@ -119,5 +119,4 @@ def json_response(content: object, status: int = 200, headers: str = "") -> Resp
 
 @lru_cache(4_096)  # Keys from one bulk load have their Last-Modified times in the same few seconds.
 def http_date(unix_s: int) -> str:
-    """Format a Unix time as an HTTP date."""
     return email.utils.formatdate(unix_s, usegmt=True)

@@ -40,8 +40,6 @@ class _TxnOperation(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class KeyRoutes:
-    """Reads and writes keys."""
-
     def __init__(self, reader: Reader, writer: Writer, queries: Queries) -> None:
         self._reader = reader
         self._writer = writer
@@ -99,7 +97,6 @@ class KeyRoutes:
         return await self._write(request, Operation(verb, key, index=parsing.uint_parameter(request, "cas")))
 
     async def txn(self, request: web.Request, _: str) -> web.Response:
-        """Run a transaction."""
         body = (await parsing.read_body(request)).strip()
         steps = [] if body == b"null" else parsing.decode_json(body, list[_TxnOperation])  # Go sends no list as null.
         if len(steps) > TXN_OPERATIONS_MAX:

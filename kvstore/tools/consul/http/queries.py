@@ -64,8 +64,6 @@ def digest_index(parts: Iterable[str]) -> int:
 
 
 class Queries:
-    """Responds to read requests."""
-
     def __init__(self, client: AsyncClient, watches: Watches) -> None:
         self._client = client
         self._watches = watches

@@ -31,7 +31,6 @@ def encode_json(data: Any, is_pretty: bool) -> bytes:
 def json_response(
     request: web.Request, data: Any, status: int = 200, headers: dict[str, str] | None = None
 ) -> web.Response:
-    """Return a response with a JSON body."""
     return response(encode_json(data, "pretty" in request.query), JSON, status, headers)
 
 

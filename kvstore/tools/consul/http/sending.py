@@ -13,14 +13,14 @@ CHUNK_BYTES = 256 << 10
 """A larger body is sent in chunks, so that the requests that share the body do not each get a copy of it."""
 CHUNK_TIMEOUT_S = 30.0
 UNSENT_BYTES_MAX = 256 << 20
-"""While the bodies that are being sent are this large in total, a read with another large result is rejected."""
+"""The limit on the total size of the response bodies that callers have not finished reading. At the limit, the gateway
+rejects a read with a large result, unless it is already sending the same body.
+"""
 LARGE_BODY_BYTES = 1 << 20
 """The response for one Consul key is smaller than this, so it is never rejected."""
 
 
 class Sender:
-    """Sends the responses of a gateway."""
-
     def __init__(self) -> None:
         self._bodies: Counter[bytes] = Counter()
         """How many callers are receiving each body."""

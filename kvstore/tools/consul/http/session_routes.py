@@ -42,8 +42,6 @@ class _NewSession(msgspec.Struct):
 
 
 class SessionRoutes:
-    """Creates, renews, destroys and lists sessions."""
-
     def __init__(
         self, settings: Settings, keys: StateKeys, sessions: Sessions, sweeper: Sweeper, queries: Queries
     ) -> None:
@@ -54,7 +52,6 @@ class SessionRoutes:
         self._queries = queries
 
     async def create(self, request: web.Request, _: str) -> web.Response:
-        """Create a session and return its id."""
         body = (await parsing.read_body(request)).strip()
         session = self._new_session(parsing.decode_json(body if body not in (b"", b"null") else b"{}", _NewSession))
         await self._sessions.create(session)
@@ -98,7 +95,6 @@ class SessionRoutes:
         return await self._respond(request, Scope(self._keys.sessions, True), ("node", node), read)
 
     async def all(self, request: web.Request, _: str) -> web.Response:
-        """Return all sessions."""
         return await self._respond(request, Scope(self._keys.sessions, True), "list", self._sessions.get_all)
 
     async def _respond(

@@ -28,8 +28,6 @@ class Scope(NamedTuple):
 
 
 class SharedWatch:
-    """A watch and its waiters."""
-
     def __init__(self) -> None:
         self.changed = asyncio.Event()
         """Set at the next possible change, and then replaced. Take it before a read, and wait for it afterwards."""
@@ -40,14 +38,11 @@ class SharedWatch:
         self.closing: asyncio.TimerHandle | None = None
 
     def notify(self) -> None:
-        """Wake all waiters."""
         self.changed.set()
         self.changed = asyncio.Event()
 
 
 class Watches:
-    """The open watches of a gateway."""
-
     def __init__(self, client: AsyncClient, keys: StateKeys, waiters_max: int) -> None:
         self._client = client
         self._keys = keys

@@ -41,8 +41,6 @@ DELETES_PER_BATCH = 500
 
 
 class Reader:
-    """Reads single keys and listings."""
-
     def __init__(
         self, client: AsyncClient, keys: StateKeys, sessions: Sessions, writer: Writer, pauses: Pauses
     ) -> None:

@@ -58,7 +58,6 @@ class Sessions:
         self._clock_allowance_s = clock_allowance_s
 
     async def create(self, session: Session) -> None:
-        """Store a new session."""
         lifetime_s = self._lifetime_s(session) if session.ttl_s else None
         if lifetime_s:
             await self._extend_delay(session, lifetime_s)

@@ -41,7 +41,6 @@ class Sweeper:
         self._last_warning = -FULL_SWEEP_PERIOD_S
 
     async def run(self) -> None:
-        """Sweep until the task is cancelled."""
         await asyncio.gather(self._repeat(self._follow_sessions), self._repeat(self._sweep_ended))
 
     async def sweep(self, *session_ids: str) -> None:

@@ -113,7 +113,6 @@ class LinkProxies:
             self._servers.append(await self._listen(name, address))
 
     async def close(self) -> None:
-        """Stop all proxies and close their connections."""
         for server in self._servers:
             server.close()
         for task in list(self._tasks):
@@ -199,7 +198,6 @@ class LinkProxies:
             node_writer.transport.abort()
 
     def conditions(self, pair: Link) -> LinkConditions:
-        """Return the current simulated conditions of one link."""
         return self._conditions.get(pair, NORMAL)
 
 

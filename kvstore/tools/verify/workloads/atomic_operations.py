@@ -81,7 +81,6 @@ class IncrementWorkload(RotatingKeyWorkload):
         await worker.call(OperationKind.INCREMENT, key, request, lambda total: {"sum": total}, value=by, max=SUM_MAX)
 
     async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
-        """Read the counter named `key`."""
         return await read_counter(worker, key)
 
 

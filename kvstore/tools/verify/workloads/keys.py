@@ -241,7 +241,6 @@ class CounterWorkload(Workload):
             await worker.call(OperationKind.INCREMENT, key, lambda: increment(worker.client, key), value=1)
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """Yield a read of each counter."""
         return (read_counter(worker, self._key(number)) for number in range(COUNTERS))
 
     def _key(self, number: int) -> str:

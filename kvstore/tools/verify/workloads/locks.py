@@ -102,7 +102,6 @@ class VoteWorkload(Workload):
         )
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """Yield a read of the result of every vote."""
         return (self._read_result(worker, number) for number in range(self._count))
 
     def _vote_name(self, number: int) -> str:
