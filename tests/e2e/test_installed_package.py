@@ -165,6 +165,7 @@ def endpoints(installed: Path, user_directory: Path) -> Iterator[str]:
         block.release()
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)  # packages are fetched, on a machine that other tests share
 def test_installed_package_works_next_to_user_modules_with_the_same_names(
     installed: Path, user_directory: Path, endpoints: str
@@ -193,6 +194,7 @@ def test_installed_package_works_next_to_user_modules_with_the_same_names(
     assert kvstore("get", "visits") == "1"
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_wheel_has_every_module_and_data_file(source: Path, archives: Path) -> None:
     expected = {
@@ -205,6 +207,7 @@ def test_wheel_has_every_module_and_data_file(source: Path, archives: Path) -> N
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_editable_install_needs_no_symbolic_links(source: Path, tmp_path: Path) -> None:
     venv.create(tmp_path / "environment", with_pip=False)

@@ -29,6 +29,7 @@ def test_backup_matches_a_single_point_in_time() -> None:
     run_seed(0, BUSY)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_simulator_catches_backup_mutant(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[mutant])

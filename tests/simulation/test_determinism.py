@@ -14,6 +14,7 @@ from tests.simulation.runner import run_seed
 SEEDS = (3, 10, 36)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 def test_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
     program = f"from tests.simulation.runner import run_seed; print(run_seed({seed}).digest)"

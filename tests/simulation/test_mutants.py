@@ -48,6 +48,7 @@ QUICK = (
 """These mutants are caught within a few seeds. Which seed catches one changes with any new protocol message."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", QUICK)
 def test_simulator_catches_mutant(name: str) -> None:
     assert catch(BY_NAME[name]) is not None

@@ -10,13 +10,14 @@ import pytest
 
 from tests.simulation.options import SimulationOptions, draw_options
 from tests.simulation.runner import SeedReport, run_seed
+from tests.support.tiers import quick_first
 
 SEEDS = 24
 CHUNK = 6
 REGRESSIONS = tomllib.loads((Path(__file__).parent / "regressions.toml").read_text())["found"]
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+@pytest.mark.parametrize("first", quick_first(1, range(0, SEEDS, CHUNK)))
 def test_random_seeds_have_no_violation(first: int) -> None:
     reports: list[SeedReport] = [run_seed(seed) for seed in range(first, first + CHUNK)]
     assert sum(report.outcomes.get("ok", 0) for report in reports) > 100, "too few operations succeeded"

@@ -100,6 +100,7 @@ def workers(tmp_path: Path) -> Iterator[Workers]:
     started.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["count", "fence"])
 def test_no_increment_is_lost_when_workers_are_paused_or_killed(workers: Workers, task: str) -> None:
     rng = random.Random(7)

@@ -100,6 +100,7 @@ async def test_snapshot_is_the_same_in_json_and_in_messagepack(
                 assert (await values_of(download), media_types) == (expected, {media_type})
 
 
+@pytest.mark.extended
 async def test_snapshot_survives_writes_and_the_loss_of_one_node_but_not_of_a_majority(tmp_path: Path) -> None:
     expected = {f"large/{number}": os.urandom(1 << 20) for number in range(18)} | {"gone": b"soon"}
     with ClusterHarness(tmp_path) as cluster:

@@ -209,6 +209,7 @@ def test_migration_from_a_full_etcd_finishes(cli: Cli, files: tuple[str, str], t
         assert contents(files[1]) == contents(full.address) != {}
 
 
+@pytest.mark.extended
 def test_migration_to_etcd_and_back_survives_a_node_failure_on_each_side(
     cli: Cli, cluster3: ClusterHarness, etcd: EtcdCluster
 ) -> None:

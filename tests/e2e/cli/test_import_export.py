@@ -23,6 +23,7 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until
 from tests.support.http_client import Client
 from tests.support.requirements import require_program
+from tests.support.tiers import extended
 
 FILE_COUNT = 1_000
 
@@ -219,7 +220,7 @@ def test_full_disk_is_reported_and_the_next_export_resumes(
     assert report["unchanged"] > 0
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("signum", [extended(signal.SIGINT), signal.SIGKILL])
 def test_interrupted_import_and_export_resume(
     cli: Cli, cluster3: ClusterHarness, many_files: Path, tmp_path: Path, prefix: str, signum: signal.Signals
 ) -> None:
@@ -261,6 +262,7 @@ def test_interrupted_import_and_export_resume(
     assert contents(target) == before
 
 
+@pytest.mark.extended
 def test_import_survives_a_node_crash(
     cli: Cli, cluster3: ClusterHarness, many_files: Path, tmp_path: Path, prefix: str
 ) -> None:

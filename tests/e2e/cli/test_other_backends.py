@@ -50,6 +50,7 @@ def test_read_commands_do_not_create_the_file(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.extended
 def test_verify_uses_every_etcd_member_and_removes_its_keys(etcd: EtcdCluster, tmp_path: Path) -> None:
     cli = Cli([etcd.address])
     for time in ("1s", "10s"):  # on a busy machine, a short run may be undecided
@@ -83,6 +84,7 @@ async def test_workload_that_the_store_does_not_support_is_skipped(tmp_path: Pat
     assert skipped == {"vote": "not supported by the store (It has no votes)"}
 
 
+@pytest.mark.extended
 def test_locust_load_test_runs_on_etcd(tmp_path: Path) -> None:
     (thresholds := tmp_path / "thresholds.toml").write_text("[any]\nfailures_max = 0")
     users = ("-u", "12", "-r", "12", "-t", "2s")

@@ -38,6 +38,7 @@ def has_arrived(url: str, key: str) -> bool:
         return bool(json.load(response)["keys"])
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)  # two thousand files on a machine that other tests share
 def test_import_and_export_of_the_standard_library_survive_a_node_crash(
     dev: Dev, standard_library: Path, tmp_path: Path

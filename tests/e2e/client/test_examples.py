@@ -49,6 +49,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[KillableSt
             yield etcd.address, lambda: etcd.kill(0)
 
 
+@pytest.mark.extended
 def test_examples_finish_although_a_member_is_killed(store: KillableStore) -> None:
     address, kill = store
     with ThreadPoolExecutor() as threads, ExitStack() as stack:

@@ -73,11 +73,13 @@ def check_service(addresses: list[str], halfway: Callable[[], None] = lambda: No
     assert call(addresses[-1], "0").json() == {"text": "Grüße 0"}
 
 
+@pytest.mark.extended
 def test_service_limits_writes_on_a_file(tmp_path: Path) -> None:
     with service(tmp_path, "file:app.db", processes=1) as addresses:
         check_service(addresses)
 
 
+@pytest.mark.extended
 def test_processes_share_one_limit_on_a_cluster_while_a_node_is_killed(tmp_path: Path) -> None:
     with (
         ClusterHarness(tmp_path / "cluster") as cluster,

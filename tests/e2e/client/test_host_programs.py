@@ -17,6 +17,7 @@ import pytest
 import kvstore
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.ports import PortBlock
+from tests.support.tiers import quick_first
 
 HOSTED = Path(__file__).with_name("hosted")
 JOBS = 4
@@ -96,7 +97,7 @@ def process_tree(command: list[str], **options) -> Iterator[subprocess.Popen]:
                         member.kill()
 
 
-@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("host", quick_first(1, HOSTS))
 def test_each_job_runs_once_and_the_host_exits(
     host: str, cluster3: ClusterHarness, ports: PortBlock, tmp_path: Path
 ) -> None:

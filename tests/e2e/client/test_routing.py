@@ -23,6 +23,7 @@ from kvstore.client.async_client import AsyncClient
 from tests.support.client_helpers import wait_for_routing_table
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
 from tests.support.http_client import FAILOVER_TIMEOUT_S, Client, wait_all_alive
+from tests.support.tiers import extended
 
 ZONES = ["a", "a", "b", "b", "c"]
 WRITES = 120
@@ -71,7 +72,7 @@ async def routed_client(endpoints: list[str], **options: object) -> AsyncIterato
         yield client
 
 
-@pytest.mark.parametrize("size", ["cluster3", "cluster5"])
+@pytest.mark.parametrize("size", ["cluster3", extended("cluster5")])
 async def test_routed_writes_reach_their_primaries_without_forwarding(
     request: pytest.FixtureRequest, size: str
 ) -> None:
@@ -155,6 +156,7 @@ async def test_locks_votes_and_fencing_work_with_routing(cluster3: ClusterHarnes
             assert not (await client.vote(f"v{number}", "you")).is_new
 
 
+@pytest.mark.extended
 async def test_routed_writes_continue_while_each_node_in_turn_is_killed(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:

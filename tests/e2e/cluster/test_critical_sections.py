@@ -87,6 +87,7 @@ def workers(tmp_path: Path, cluster3: ClusterHarness, reads: str) -> Iterator[Lo
     workers.close()
 
 
+@pytest.mark.extended
 def test_no_increment_is_lost_while_nodes_crash_and_lock_holders_are_paused(
     cluster3: ClusterHarness, workers: LockWorkers, reads: str
 ) -> None:

@@ -157,6 +157,7 @@ def check_listing(client: Client, churn: Churn, prefix: str, limit: int) -> None
     assert not deleted.intersection(keys)
 
 
+@pytest.mark.extended
 def test_strong_listing_is_correct_during_concurrent_writes(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
@@ -168,6 +169,7 @@ def test_strong_listing_is_correct_during_concurrent_writes(
     check_listing(clients["n1"], churn, "churn/", 10)
 
 
+@pytest.mark.extended
 def test_strong_listings_and_reads_never_go_back_during_weak_writes(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
@@ -254,6 +256,7 @@ def cluster5(tmp_path: Path) -> Iterator[ClusterHarness]:
         yield cluster
 
 
+@pytest.mark.extended
 def test_listings_are_correct_with_one_of_five_nodes_down_and_one_paused(cluster5: ClusterHarness) -> None:
     client = Client(cluster5.http_address("n1"))
     churn = Churn(cluster5, "five/", ["n1", "n3", "n5"])

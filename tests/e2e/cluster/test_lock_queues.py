@@ -93,6 +93,7 @@ async def test_lease_expires_even_without_waiters(cluster3: ClusterHarness) -> N
             assert (await response.json())["locks"] == []
 
 
+@pytest.mark.extended
 async def test_a_thousand_waiters_can_queue_without_disk_writes(cluster3: ClusterHarness) -> None:
     async with LockClients(cluster3) as locks, aiohttp.ClientSession() as session:
 
@@ -141,6 +142,7 @@ async def test_queue_keeps_its_order_when_the_lock_manager_crashes(cluster3: Clu
             cluster3.restart(manager)
 
 
+@pytest.mark.extended
 async def test_crash_of_a_node_with_many_waiters_delays_other_waiters_by_less_than_a_lease(
     cluster3: ClusterHarness,
 ) -> None:

@@ -12,6 +12,8 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
+import pytest
+
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from tests.support.cli_runner import Cli, run_cluster_commands, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -53,6 +55,7 @@ def committing(cli: Cli) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
+@pytest.mark.extended
 def test_cluster_grows_to_five_nodes_and_shrinks_to_three_during_writes(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1) as cluster:
         cli = Cli([cluster.url("n1")])
@@ -92,6 +95,7 @@ def test_cluster_grows_to_five_nodes_and_shrinks_to_three_during_writes(tmp_path
         assert read_values(cluster, "n4") == VALUES
 
 
+@pytest.mark.extended
 def test_membership_change_survives_ctrl_c_and_node_crashes_until_it_is_aborted(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
         cli = Cli(cluster.endpoints)

@@ -121,6 +121,7 @@ def test_results_survive_a_crash_of_all_nodes(tmp_path: Path) -> None:
             assert (client.incr("n"), client.incr("n", idempotency_key=key), client.incr("n")) == (2, 1, 3)
 
 
+@pytest.mark.extended
 async def test_each_increment_of_a_hot_key_is_applied_once_when_its_primary_crashes(tmp_path: Path) -> None:
     async def count() -> None:
         while len(totals) < 1_500:

@@ -274,6 +274,7 @@ def test_read_that_hits_a_corrupt_record_returns_the_correct_value(cluster: Clus
     assert "corrupt record" in cluster.log("n3")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("corrupted", ["value", "key", "copy of the key in the index"])
 def test_scrubber_finds_and_repairs_corruption_without_client_reads(
     cluster: ClusterHarness, dataset: Dataset, corrupted: str, tmp_path: Path

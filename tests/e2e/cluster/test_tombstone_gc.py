@@ -5,6 +5,8 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
+import pytest
+
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
 from tests.e2e.cluster.convergence import write_all
 from tests.e2e.cluster.skewed_cluster import SkewedCluster
@@ -30,6 +32,7 @@ def database_bytes(directory: Path) -> int:
     return (directory / "kvstore.db").stat().st_size
 
 
+@pytest.mark.extended
 def test_deleted_keys_are_purged_from_all_nodes_and_stay_deleted(tmp_path: Path) -> None:
     cluster = SkewedCluster(tmp_path)
     cluster.flags += ["--purge-after-s", f"{SHORTEST_S:g}"]

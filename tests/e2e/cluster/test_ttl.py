@@ -81,6 +81,7 @@ def test_reads_and_listings_report_the_remaining_ttl(clients: dict[str, Client],
         assert 0.0 <= item["expires_in"] <= 64.0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("name", CLOCK_OFFSETS_MS)
 def test_expired_value_never_reappears_through_any_node(clients: dict[str, Client], name: str, level: str) -> None:

@@ -65,6 +65,7 @@ async def inject_faults(cluster: ProxiedCluster, enough_faults: asyncio.Event, s
         await asyncio.sleep(0.5)
 
 
+@pytest.mark.extended
 async def test_every_vote_has_one_winner_during_partitions_and_crashes(cluster: ProxiedCluster) -> None:
     winners: defaultdict[str, Counter[str]] = defaultdict(Counter)
     winning_proposals: Counter[str] = Counter()
@@ -108,6 +109,7 @@ async def test_every_vote_has_one_winner_during_partitions_and_crashes(cluster: 
         assert len(winners) >= VOTES_MIN
 
 
+@pytest.mark.extended
 async def test_lock_never_has_two_holders_during_partitions_and_crashes(cluster: ProxiedCluster) -> None:
     """A client holds the lock until it releases it, or until its lease ends by its own conservative clock."""
     held: dict[str, tuple[str, float]] = {}

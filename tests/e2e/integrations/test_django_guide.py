@@ -72,6 +72,7 @@ def new_visitor(port: int) -> Callable[[str], Any]:
     return fetch
 
 
+@pytest.mark.extended
 def test_sessions_and_cache_on_a_file_survive_a_killed_server(site: Path, ports: PortBlock) -> None:
     command = blocks("sh")[2]
     alice, bob = new_visitor(ports.base), new_visitor(ports.base)
@@ -85,6 +86,7 @@ def test_sessions_and_cache_on_a_file_survive_a_killed_server(site: Path, ports:
         assert bob("/report") == report
 
 
+@pytest.mark.extended
 def test_sessions_and_cache_on_a_cluster_survive_a_killed_node(site: Path, ports: PortBlock, tmp_path: Path) -> None:
     alice, bob = new_visitor(ports.base), new_visitor(ports.base)
     # The backend must not depend on the default consistency level of the nodes.

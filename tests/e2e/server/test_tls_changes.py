@@ -12,6 +12,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import kvstore
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
@@ -64,6 +66,7 @@ def rolling_restart(cluster: ClusterHarness, *flags: str) -> None:
         cluster.restart(name)
 
 
+@pytest.mark.extended
 def test_rolling_switch_to_tls_and_tokens_causes_no_client_errors(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "certs")
     root = tmp_path / "root"

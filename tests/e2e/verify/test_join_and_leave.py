@@ -13,6 +13,7 @@ SEED = "1"
 """A seed whose order of faults needs the fewest membership changes, which keeps the test short."""
 
 
+@pytest.mark.extended
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 def test_run_with_a_join_and_a_leave_is_valid(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from tests.simulation.protocol.fast_path_proposers import (
 )
 from tests.simulation.protocol.register_model import Rules
 from tests.simulation.protocol.register_presets import PRESETS, is_correct
+from tests.support.tiers import with_seeds
 
 SEEDS = 25
 """The number of seeds per preset."""
@@ -66,11 +67,13 @@ class ForgetsThatItWasSent(FastPathProposer):
     "proposer", [FastPathProposer, PlainPromiseProposer, SummaryComparingProposer, UnpreparedProposer]
 )
 @pytest.mark.parametrize("preset", PRESETS)
-def test_fast_path_schedules_are_linearizable_and_converge(preset: str, proposer: type[Proposer]) -> None:
-    for seed in range(SEEDS):
+@with_seeds(6, SEEDS)
+def test_fast_path_schedules_are_linearizable_and_converge(preset: str, proposer: type[Proposer], seeds: range) -> None:
+    for seed in seeds:
         assert is_correct(seed, PRESETS[preset], Rules(proposer=proposer)), f"{preset}: seed {seed}"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "mutant", [PlainPromiseIgnoresCondition, ComparesOneSummary, ConditionalPutSkipsPrepare, ForgetsThatItWasSent]
 )

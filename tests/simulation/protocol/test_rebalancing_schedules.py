@@ -39,6 +39,7 @@ def test_schedules_are_linearizable_during_rebalancing(preset: str) -> None:
     assert min(done, aborted) > SEEDS / 4, "too few changes were completed or aborted"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_schedules_catch_rebalancing_mutant(mutant: str) -> None:
     rules, preset = MUTANTS[mutant]

@@ -22,14 +22,16 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.register_model import MAJORITY, Rules, ScheduleOptions
 from tests.simulation.protocol.register_presets import PRESETS, is_correct
+from tests.support.tiers import with_seeds
 
 SEEDS = 100
 """The number of seeds per preset. `make campaign` runs many more."""
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-def test_schedules_are_linearizable_and_converge(preset: str) -> None:
-    for seed in range(SEEDS):
+@with_seeds(25, SEEDS)
+def test_schedules_are_linearizable_and_converge(preset: str, seeds: range) -> None:
+    for seed in seeds:
         assert is_correct(seed, PRESETS[preset], Rules()), f"{preset}: seed {seed}"
 
 
@@ -297,6 +299,7 @@ FIRST_SEEDS = {
 """The seed at which the search for a mutant starts. Lower seeds are known not to catch it."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_schedules_catch_protocol_mutant(mutant: str) -> None:
     rules, options, seeds = MUTANTS[mutant]

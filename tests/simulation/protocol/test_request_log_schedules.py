@@ -131,6 +131,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", MUTANTS)
 def test_schedules_catch_request_log_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     options, replacements = MUTANTS[name]

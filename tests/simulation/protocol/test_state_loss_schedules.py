@@ -20,13 +20,15 @@ from tests.simulation.protocol.state_loss_model import (
     VotesAfterStateLoss,
     is_correct,
 )
+from tests.support.tiers import with_seeds
 
 SEEDS = 150
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-def test_schedules_with_state_loss_are_linearizable_and_converge(preset: str) -> None:
-    for seed in range(SEEDS):
+@with_seeds(40, SEEDS)
+def test_schedules_with_state_loss_are_linearizable_and_converge(preset: str, seeds: range) -> None:
+    for seed in seeds:
         assert is_correct(seed, PRESETS[preset], Rules()), f"{preset}: seed {seed}"
 
 
@@ -58,6 +60,7 @@ The comment above a mutant says what goes wrong.
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_schedules_catch_recovery_mutant(mutant: str) -> None:
     rules, recovery, options, seeds = MUTANTS[mutant]

@@ -10,6 +10,7 @@ from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from tests.simulation.protocol.transaction_model import TransactionModel
+from tests.support.tiers import with_seeds
 
 _original_record = TxnRecord.record
 _original_apply = CommitOrAbort.apply
@@ -72,10 +73,12 @@ MUTANTS = {
 }
 
 
-def test_transaction_schedules_are_strictly_serializable() -> None:
-    assert [seed for seed in range(3_000) if not TransactionModel(seed).is_serializable()] == []
+@with_seeds(750, 3_000)
+def test_transaction_schedules_are_strictly_serializable(seeds: range) -> None:
+    assert [seed for seed in seeds if not TransactionModel(seed).is_serializable()] == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_schedules_catch_transaction_mutant(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[mutant])

@@ -12,15 +12,17 @@ from kvstore.cluster.protocol.messages.replication import PeerResult
 from kvstore.cluster.protocol.writes.weak_write import WeakWrite
 from tests.simulation.protocol.register_model import Rules, ScheduleOptions
 from tests.simulation.protocol.wrong_clock_model import OPTIONS, WrongClockModel, is_correct
+from tests.support.tiers import with_seeds
 
 SEEDS = 250
 MUTANT_SEEDS = 6_000
 
 
 @pytest.mark.parametrize("options", [OPTIONS, replace(OPTIONS, loss=0.0, crash=0.0), replace(OPTIONS, relay=0.3)])
-def test_schedules_with_a_wrong_clock_are_linearizable_and_converge(options: ScheduleOptions) -> None:
+@with_seeds(80, SEEDS)
+def test_schedules_with_a_wrong_clock_are_linearizable_and_converge(options: ScheduleOptions, seeds: range) -> None:
     before = WrongClockModel.restarts
-    for seed in range(SEEDS):
+    for seed in seeds:
         assert is_correct(seed, Rules(), options), seed
     assert WrongClockModel.restarts > before, "no weak write was restarted, so nothing was tested"
 
@@ -35,5 +37,6 @@ class SilenceIsRefusal(WeakWrite):
         return replies
 
 
+@pytest.mark.extended
 def test_schedules_catch_restart_of_a_weak_write_that_may_be_applied() -> None:
     assert not all(is_correct(seed, Rules(weak_write=SilenceIsRefusal)) for seed in range(MUTANT_SEEDS))

@@ -16,6 +16,7 @@ from tests.e2e.consul.gateway.conftest import SHORT_SESSIONS
 from tests.support.cluster_harness import wait_until
 from tests.support.consul_gateway import ConsulResponse, GatewayProcess
 from tests.support.etcd import EtcdCluster
+from tests.support.tiers import quick_first
 
 
 def step(verb, key, value=b"", **fields):
@@ -170,7 +171,7 @@ def test_concurrent_writers_on_two_gateways_lose_no_update(gateway, other_gatewa
     assert gateway.get(f"kv/{key}?raw").body == b"30"
 
 
-@pytest.mark.parametrize("writer", ["update", "move", "native update"])
+@pytest.mark.parametrize("writer", quick_first(1, ["move", "update", "native update"]))
 def test_a_listing_never_shows_half_of_a_transaction(gateway, other_gateway, client, threads, folder, writer):
     """The two keys are on different pages of the listing. A move deletes one of them and creates the other."""
     first, last = f"{folder}a", f"{folder}z"

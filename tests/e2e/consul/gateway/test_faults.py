@@ -8,6 +8,8 @@ import socketserver
 import threading
 from contextlib import contextmanager, suppress
 
+import pytest
+
 import kvstore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -18,6 +20,7 @@ DEFAULT_TIMEOUT = ("--timeout", "5s")
 """For the tests that wait until the gateway gives up."""
 
 
+@pytest.mark.extended
 def test_a_lock_never_has_two_holders_while_a_node_and_gateways_are_killed(tmp_path, threads):
     with ClusterHarness(tmp_path) as cluster:
         gateways = [GatewayProcess(cluster.endpoints) for _ in range(2)]

@@ -52,6 +52,7 @@ from tests.integration.cluster.repair.anti_entropy_helpers import (
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Delivery, Node, Rule, form_cluster, until
 from tests.support.memory_engine import MemoryDirectory
 from tests.support.message_recorder import record_requests_with_source
+from tests.support.tiers import quick_first
 
 # -- Convergence and traffic -------------------------------------------------------------------------------------------
 
@@ -309,7 +310,7 @@ async def test_replicas_converge_despite_lost_messages() -> None:
     await until(partial(all_hold, cluster, records), 120)
 
 
-@pytest.mark.parametrize("kind", [CompareLeaves, CompareEntries, ReadRecord, Accept])
+@pytest.mark.parametrize("kind", quick_first(1, [Accept, CompareLeaves, CompareEntries, ReadRecord]))
 @pytest.mark.parametrize("is_detected", [True, False])
 async def test_peer_that_dies_during_repair_does_not_block_other_peers(kind: type, is_detected: bool) -> None:
     cluster = await form_with_anti_entropy()

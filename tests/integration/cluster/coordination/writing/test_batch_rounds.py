@@ -53,6 +53,7 @@ from tests.support.in_process_cluster import (
     form_cluster,
 )
 from tests.support.message_recorder import batched_accepts, record_requests
+from tests.support.tiers import quick_first
 
 COUNT = 12
 
@@ -268,7 +269,7 @@ async def test_callback_that_fails_synchronously_does_not_lose_other_outcomes() 
     assert len(reported) == 20
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", quick_first(3, range(15)))
 async def test_batches_keep_their_guarantees_under_random_faults(seed: int) -> None:
     """The faults are lost messages, stalled disks and small caches.
 

@@ -19,6 +19,7 @@ from kvstore.server.http.admission.rejection_delay import (
     TRIAL_RATIO,
     RejectionDelay,
 )
+from tests.support.tiers import extended
 
 
 class SimulatedNode:
@@ -104,7 +105,7 @@ def test_short_burst_is_not_delayed() -> None:
 
 
 @pytest.mark.parametrize("responses_per_s", [500, 1_500, 4_000])
-@pytest.mark.parametrize("clients", [300, 800, 1_200, 2_500])
+@pytest.mark.parametrize("clients", [300, extended(800), extended(1_200), 2_500])
 def test_immediate_retries_are_delayed_until_rejections_no_longer_dominate(clients: int, responses_per_s: int) -> None:
     """With very many clients, the maximum delay determines how far the rejection rate can fall."""
     node = SimulatedNode()

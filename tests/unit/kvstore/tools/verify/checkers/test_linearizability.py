@@ -16,6 +16,7 @@ from kvstore.tools.verify.explain.minimal import explain_register, suffix_since
 from kvstore.tools.verify.history import History, OperationKind
 from kvstore.tools.verify.verdict import Verdict
 from tests.support.histories import SimulatedRegister, begin, end, history, operation, sequential
+from tests.support.tiers import extended
 from tests.unit.kvstore.tools.verify.brute_force import has_order
 
 APPEND_KINDS = (OperationKind.READ, OperationKind.PUT, OperationKind.APPEND, OperationKind.APPEND)
@@ -118,7 +119,7 @@ def test_large_concurrent_history_is_checked_within_the_step_budget(
     assert registers.check(checked, budget=SearchBudget(steps_per_key=50_000)).verdict is Verdict.VALID
 
 
-@pytest.mark.parametrize("versions", [False, True])
+@pytest.mark.parametrize("versions", [extended(False), True])
 def test_one_stale_read_among_thousands_of_concurrent_operations_is_found(versions: bool) -> None:
     register = SimulatedRegister(
         random.Random(1), processes=50, values=20_000, kinds=STRONG_KINDS, unknown=0.02, versions=versions
