@@ -34,6 +34,8 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams
     from kvstore.errors import KvstoreError
 
+ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")
+"""The commands of the atomic operations. Importing their table (kvstore/api/operations.py) would slow every command."""
 COMMANDS = (
     "serve",
     "dev",
@@ -44,10 +46,7 @@ COMMANDS = (
     "list",
     "exists",
     "count",
-    "incr",
-    "append",
-    "touch",
-    "getset",
+    *ATOMIC_COMMANDS,
     "txn",
     "watch",
     "lock",
@@ -73,7 +72,7 @@ COMMANDS = (
 )
 """The names of all commands, in the order in which `--help` lists them."""
 COMMANDS_WITH_FILE_SUPPORT = (
-    *("put", "get", "delete", "list", "exists", "count", "incr", "append", "touch", "getset", "txn", "watch"),
+    *("put", "get", "delete", "list", "exists", "count", *ATOMIC_COMMANDS, "txn", "watch"),
     *("lock", "vote", "elect", "consul", "import", "export", "health"),
 )
 """The commands that can work on an embedded store, and therefore accept `kvstore --file PATH`."""

@@ -16,6 +16,7 @@ from pathlib import Path
 import griffe
 
 import kvstore
+from kvstore.api.operations import OPERATIONS
 
 PAGE = Path(__file__).parent / "reference" / "python.md"
 SIGNATURE_COLUMNS = 100
@@ -30,6 +31,7 @@ This page describes the API that `import kvstore` offers. `help()` shows the sam
 A class such as `Client` has an asynchronous counterpart such as `AsyncClient`, and the two are described together. \
 A method marked *(awaitable)* must be awaited on the asynchronous class. Use `async with` and `async for` there too.
 """
+STEPS = [spec.step.__name__ for spec in OPERATIONS.values()]
 SECTIONS = {
     "Creating a client": ("connect", "connect_async", "open", "open_async"),
     "Clients and sessions": ("Client", "Session"),
@@ -37,7 +39,7 @@ SECTIONS = {
     "Watches": ("Watch", "Event"),
     "Registered keys": ("Registration",),
     "Results": ("Value", "Written", "Entry", "Receipt"),
-    "Operations of batches and transactions": ("Get", "Put", "Delete", "Incr", "Append", "Touch", "GetSet", "Compare"),
+    "Operations of batches and transactions": (*STEPS, "Compare"),
     "Type aliases": ("Consistency", "Count", "Duration", "Operation", "EntryWithValue", "PutEvent", "RemovalEvent"),
     "Errors": tuple(name for name in vars(import_module("kvstore.errors")) if name in kvstore.__all__),
 }
@@ -55,7 +57,7 @@ PRIVATE_ALIASES = {
     "LockInfos": "list[LockInfo]",
     "MaybeVersioned": "Value | Written | Entry | None",
     "prefixes.Progress": "Callable[[int], object]",
-    "TxnStep": "Get | Put | Delete | Incr | Append | Touch | GetSet",
+    "TxnStep": " | ".join(STEPS),
     "UpdateFunction": "Callable[[Value | None], bytes | str | None]",
 }
 """What to print for the type aliases that appear in signatures, but that `import kvstore` does not offer."""

@@ -46,27 +46,19 @@ from kvstore.errors import Unsupported as Unsupported
 from kvstore.errors import ValueMismatch as ValueMismatch
 from kvstore.errors import VersionLost as VersionLost
 from kvstore.errors import VersionMismatch as VersionMismatch
-from kvstore.values import Append as Append
-from kvstore.values import Compare as Compare
 from kvstore.values import Consistency as Consistency
 from kvstore.values import Count as Count
 from kvstore.values import Decision as Decision
-from kvstore.values import Delete as Delete
 from kvstore.values import Duration as Duration
 from kvstore.values import Entry as Entry
 from kvstore.values import EntryWithValue as EntryWithValue
 from kvstore.values import Fence as Fence
-from kvstore.values import Get as Get
-from kvstore.values import GetSet as GetSet
 from kvstore.values import Holder as Holder
-from kvstore.values import Incr as Incr
 from kvstore.values import Leader as Leader
 from kvstore.values import LockInfo as LockInfo
-from kvstore.values import Operation as Operation
-from kvstore.values import Put as Put
 from kvstore.values import Receipt as Receipt
-from kvstore.values import Touch as Touch
 from kvstore.values import Value as Value
 from kvstore.values import Written as Written
+from kvstore.values.operations import *  # noqa: F403 - its __all__ lists the public names
 
 __version__: str

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, get_args
+from typing import Any, assert_never
 from urllib.parse import unquote
 
 import click
@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.api.operation_json import TxnComparison, TxnOperation
-from kvstore.backends.arguments import normalize_comparison, normalize_operation
+from kvstore.api.operations import OPERATIONS, spec_of
+from kvstore.backends.arguments import normalize_comparison, normalize_operation, ttl_seconds
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import fence_option, parse_fence, parse_if_match, parse_ttl, resolve_fence
 from kvstore.cli.common.keys.requests import run_request
@@ -23,9 +24,20 @@ from kvstore.cli.common.keys.value_files import read_file
 from kvstore.cli.common.options import DashArgumentCommand, atomic_options
 from kvstore.cli.common.terminal.output import escape_unprintable, show_rows
 from kvstore.errors import KvstoreError
-from kvstore.values import Compare, Get, GetSet, Incr, Touch, TxnStep
+from kvstore.values import Compare, Get, TxnStep
 
-_OPERATION_TYPES = {kind.__name__.lower(): kind for kind in get_args(TxnStep)}
+_HELP = """Run a transaction on several keys atomically.
+
+The transaction is read as JSON from JSON_FILE or from stdin. For example:
+
+\b
+{"compare": [{"key": "order/1", "exists": false}],
+ "operations": [{"op": "incr", "key": "stock", "by": -1, "min": 0},
+                {"op": "put", "key": "order/1", "value": "Ada"}]}
+
+Each comparison tests a key's `version`, its `value`, or whether it `exists`. Each `op` is %s or %s. If any comparison
+or condition fails, nothing is changed and the exit code is 4.
+"""
 
 
 class _TxnDocument(msgspec.Struct, forbid_unknown_fields=True):
@@ -38,24 +50,12 @@ class _TxnDocument(msgspec.Struct, forbid_unknown_fields=True):
     operations: tuple[dict[str, Any], ...] = ()
 
 
-@click.command("txn", cls=DashArgumentCommand)
+@click.command("txn", cls=DashArgumentCommand, help=_HELP % (", ".join([*OPERATIONS][:-1]), [*OPERATIONS][-1]))
 @click.argument("source", metavar="[JSON_FILE]", default="-")
 @fence_option
 @atomic_options
 @click.pass_obj
 def txn_command(options: CliOptions, *, source: str, fence: str | None) -> None:
-    """Run a transaction on several keys atomically.
-
-    The transaction is read as JSON from JSON_FILE or from stdin. For example:
-
-    \b
-    {"compare": [{"key": "order/1", "exists": false}],
-     "operations": [{"op": "incr", "key": "stock", "by": -1, "min": 0},
-                    {"op": "put", "key": "order/1", "value": "Ada"}]}
-
-    Each comparison tests a key's `version`, its `value`, or whether it `exists`. Each `op` is get, put, delete, incr,
-    append, touch or getset. If any comparison or condition fails, nothing is changed and the exit code is 4.
-    """
     document = _read_document(source.removeprefix("@"))
     default_fence = resolve_fence(options, fence)
     compare = _parse_each("compare", document.compare, _parse_comparison)
@@ -113,9 +113,9 @@ def _parse_comparison(fields: dict[str, Any]) -> Compare:
 
 
 def _parse_operation(fields: dict[str, Any]) -> Any:
-    if (kind := _OPERATION_TYPES.get(str(fields.get("op")))) is None:
-        raise ValueError(f"op must be one of {', '.join(_OPERATION_TYPES)}")
-    return normalize_operation(_convert(fields, TxnOperation, kind))
+    if (spec := OPERATIONS.get(str(fields.get("op")))) is None:
+        raise ValueError(f"op must be one of {', '.join(OPERATIONS)}")
+    return normalize_operation(_convert(fields, TxnOperation, spec.step))
 
 
 def _convert(fields: dict[str, Any], json_type: type[msgspec.Struct], api_type: type[msgspec.Struct]) -> Any:
@@ -160,13 +160,15 @@ def _parse_field(name: str, value: Any) -> object:
 
 def _result_row(step: TxnStep, result: Any) -> dict[str, Any]:
     """Return the output fields for the result of one operation of the transaction."""
-    match step:
-        case Get():
+    match kind := spec_of(step).result:
+        case "value":
             return {"key": step.key, "version": None} if result is None else entry_fields(result)
-        case GetSet():
+        case "old value":
             return {"key": step.key, "old": result and entry_fields(result)}
-        case Incr():
+        case "number":
             return {"key": step.key, "value": result}
-        case Touch():
-            return {"key": step.key, "expires_in": step.ttl}
-    return {"key": step.key, "version": result.version}
+        case "expiry":
+            return {"key": step.key, "expires_in": ttl_seconds(step)}
+        case "version" | "size":
+            return {"key": step.key, "version": result.version}
+    assert_never(kind)

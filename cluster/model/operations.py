@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -71,6 +71,9 @@ class TouchAction(Struct, frozen=True, array_like=True, tag=5):
     """Sets or removes the TTL of a key without changing its value."""
 
 
+Action = GetAction | SetAction | AddAction | AppendAction | TouchAction
+
+
 class OperationResult(Struct, frozen=True, array_like=True, tag=7):
     """The result of an atomic operation that succeeded."""
 
@@ -98,7 +101,7 @@ class InvalidValue(Struct, frozen=True, array_like=True, tag=8):
 class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
     """One action on a key, which is applied only if all the conditions of the operation hold."""
 
-    action: GetAction | SetAction | AddAction | AppendAction | TouchAction | None
+    action: Action | None
     """The action to apply, or None if the operation only checks its conditions."""
     condition: Condition = ALWAYS
     equals: bytes | None = None
@@ -202,6 +205,18 @@ def fits_request_log(value: bytes | None, content_type: str) -> bool:
     return value is None or len(value) + len(content_type) <= LOGGED_VALUE_BYTES_MAX
 
 
+def size_after(action: Action | None, size: int) -> int:
+    """Estimate the size of a value of `size` bytes after an action. A number is too short to count."""
+    match action:
+        case SetAction(value):
+            return len(value or b"")
+        case AppendAction(suffix, _, bytes_max):
+            return min(size + len(suffix), bytes_max)
+        case None | GetAction() | AddAction() | TouchAction():
+            return size
+    assert_never(action)
+
+
 def _check_conditions(operation: AtomicOperation, record: Record) -> Conflict | InvalidValue | None:
     fence = operation.fence
     version = _version(record)
@@ -227,6 +242,8 @@ def _apply_action(operation: AtomicOperation, record: Record, version: int) -> R
         return Record(version, version, False, value, content_type, expires_at_ms, record.fences)
 
     match operation.action:
+        case None | GetAction():
+            return record
         case SetAction(returns_old=True) if operation.request_id is not None and not fits_request_log(
             old, record.content_type
         ):
@@ -248,7 +265,7 @@ def _apply_action(operation: AtomicOperation, record: Record, version: int) -> R
             return written((old or b"") + suffix, record.content_type or content_type, kept_expiry_ms)
         case TouchAction():
             return InvalidValue("not-found", None) if old is None else written(old, record.content_type, new_expiry_ms)
-    return record
+    assert_never(operation.action)
 
 
 def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
@@ -262,12 +279,16 @@ def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
 
 
 def _result(operation: AtomicOperation, before: Record, after: Record) -> OperationResult:
-    returned_value = None
+    returned_value: Record | None
     match operation.action:
         case AddAction():
             returned_value = after.without_fences()
         case GetAction() | SetAction(returns_old=True) if before.value is not None:
             returned_value = before.without_fences()
+        case None | GetAction() | SetAction() | AppendAction() | TouchAction():
+            returned_value = None
+        case _:
+            assert_never(operation.action)
     return OperationResult(after.version, len(after.value or b""), after.expires_at_ms, returned_value)
 
 

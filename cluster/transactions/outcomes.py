@@ -60,6 +60,8 @@ class TransactionRequest(Struct, frozen=True):
     """
     stored_sizes: Mapping[bytes, int] = {}
     """The estimated size of every key's current value. If this is empty, all keys are locked at once."""
+    protocol: int = 0
+    """The lowest peer protocol that all members need to run these operations."""
 
     @property
     def only_deletes(self) -> bool:

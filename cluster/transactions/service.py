@@ -137,11 +137,12 @@ class TransactionService:
 
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""
-        if self.older_members():  # A member may only have not reported its protocol version yet.
+        protocol = max(request.protocol, TRANSACTION_PROTOCOL)
+        if self.older_members(protocol):  # A member may only have not reported its protocol version yet.
             await poll_until(
-                lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), PROTOCOL_WAIT_S
+                lambda: self._context.peer_health.protocols.keys() >= set(self.older_members(protocol)), PROTOCOL_WAIT_S
             )
-            if older := self.older_members():
+            if older := self.older_members(protocol):
                 return NotYetSupported(self._services.topology().names(older))
         if (local_rejection := self._coordinator.check_writable(request.needed, needs_disk_space=True)) is not None:
             return local_rejection

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from datetime import UTC, datetime
+from typing import assert_never
 
 from kvstore import errors
 from kvstore.api.durations import seconds_until
@@ -119,7 +120,9 @@ def operation_error(
                 f"Nothing was written, and the counter stays at {reason.number}."
             )
             return errors.OutOfRange(detail, version=version, value=int(reason.number or 0))
-    return too_large_error(operation, reason)
+        case "too-large":
+            return too_large_error(operation, reason)
+    assert_never(reason.reason)
 
 
 def expires_in_s(record: Record | LiveRow, now_ms: int) -> float | None:

@@ -7,9 +7,11 @@ documentation, and `{"use": NAME}` refers to a shared schema under `parts` in kv
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, defstruct
+
+from kvstore.api.operations import OPERATIONS
 
 
 class BatchOperation(Struct, forbid_unknown_fields=True, gc=False):
@@ -41,13 +43,9 @@ class BatchOperation(Struct, forbid_unknown_fields=True, gc=False):
     ] = UNSET
 
 
-class TxnOperation(BatchOperation):
-    """One operation in a transaction, which supports the atomic operations in addition to those of a batch."""
+class _TxnOptions(BatchOperation):
+    """The fields of an operation in a transaction that do not come from the table of operations."""
 
-    op: Annotated[  # type: ignore[assignment]
-        Literal["get", "put", "delete", "incr", "append", "touch", "getset"],
-        Meta(description="`get`, `put`, `delete`, `incr`, `append`, `touch` or `getset`."),
-    ]
     ttl: Annotated[
         str | UnsetType,
         Meta(description="The time to live, such as `30s` or `7d`. A touch requires it, and also accepts `never`."),
@@ -55,9 +53,22 @@ class TxnOperation(BatchOperation):
     keep_ttl: Annotated[
         bool | UnsetType, Meta(description="For a put or getset: keep the expiry time of the value that is replaced.")
     ] = UNSET
-    by: Annotated[int | UnsetType, Meta(description="For an incr: the amount to add. The default is 1.")] = UNSET
-    min: Annotated[int | UnsetType, Meta(description="For an incr: fail if the result would be smaller.")] = UNSET
-    max: Annotated[int | UnsetType, Meta(description="For an incr: fail if the result would be larger.")] = UNSET
+
+
+def _fields_from_table() -> list[Any]:
+    """Return the field `op` and the integer fields of an operation in a transaction, in the form of defstruct()."""
+    *others, last = (f"`{name}`" for name in OPERATIONS)
+    fields: list[Any] = [("op", Annotated[Literal[*OPERATIONS], Meta(description=f"{', '.join(others)} or {last}.")])]
+    for name in dict.fromkeys(name for spec in OPERATIONS.values() for name in spec.integers):
+        description = " ".join(spec.integers[name] for spec in OPERATIONS.values() if name in spec.integers)
+        fields.append((name, Annotated[int | UnsetType, Meta(description=description)], UNSET))
+    return fields
+
+
+if TYPE_CHECKING:
+    TxnOperation = _TxnOptions
+else:
+    TxnOperation = defstruct("TxnOperation", _fields_from_table(), bases=(_TxnOptions,), module=__name__)
 
 
 class TxnComparison(Struct, forbid_unknown_fields=True):

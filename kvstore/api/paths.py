@@ -1,6 +1,7 @@
 """The URL paths of the HTTP API and a few other protocol constants, shared by the server and its clients.
 
-A path that ends with a slash is followed by a key, or by the name of a lock, a vote or an election.
+A path that ends with a slash is followed by a key, or by the name of a lock, a vote or an election. The paths of the
+atomic operations are in operations.py.
 """
 
 from __future__ import annotations
@@ -13,10 +14,6 @@ LOCKS = "/v1/locks/"
 BREAK_LOCK = "/v1/break-lock/"
 VOTES = "/v1/votes/"
 ELECTIONS = "/v1/elections/"
-INCR = "/v1/incr/"
-APPEND = "/v1/append/"
-TOUCH = "/v1/touch/"
-GETSET = "/v1/getset/"
 LISTING = "/v1/kv"
 HELD_LOCKS = "/v1/locks"
 BATCH = "/v1/batch"

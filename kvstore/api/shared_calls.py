@@ -6,7 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from kvstore.api.paths import APPEND, GETSET, INCR, KEYS, LOCKS, TOUCH, TXN
+from kvstore.api.operations import ATOMIC_PATHS
+from kvstore.api.paths import KEYS, LOCKS, TXN
 
 CALLS_MAX = 128
 """The most API calls that a client may bundle into one POST /v1/calls request."""
@@ -34,7 +35,7 @@ PATHS = {
     "GET": (KEYS,),
     "PUT": (KEYS, LOCKS),
     "DELETE": (KEYS, LOCKS),
-    "POST": (INCR, APPEND, TOUCH, GETSET, TXN, LOCKS),
+    "POST": (*ATOMIC_PATHS, TXN, LOCKS),
 }
 """The path prefixes of the API calls that may be bundled into POST /v1/calls, by HTTP method."""
 TARGET_PATTERN = r"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{1,4000}"

@@ -8,14 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvstore.api import limits
-from kvstore.cluster.model.operations import (
-    AppendAction,
-    AtomicOperation,
-    GetAction,
-    InvalidValue,
-    OperationFailed,
-    SetAction,
-)
+from kvstore.api.operations import returns_stored_value
+from kvstore.cluster.model.operations import AppendAction, AtomicOperation, InvalidValue, OperationFailed, size_after
 from kvstore.errors import TooLarge
 
 _EXCEEDED = {
@@ -72,15 +66,11 @@ def check_transaction(
     for index, (key, operation) in enumerate(operations):
         if key not in sizes:
             sizes[key] = stored_size(key)
-        match operation.action:
-            case GetAction():
-                used["read"] += sizes[key]
-            case SetAction(value, returns_old=returns_old):
-                used["read"] += sizes[key] if returns_old else 0
-                sizes[key] = len(value or b"")
-            case AppendAction(more, _, bytes_max):
-                sizes[key] = min(sizes[key] + len(more), bytes_max)
-                used["appended"] += sizes[key]
+        if returns_stored_value(operation):
+            used["read"] += sizes[key]
+        sizes[key] = size_after(operation.action, sizes[key])
+        if isinstance(operation.action, AppendAction):
+            used["appended"] += sizes[key]
         for name, (limit, _) in _EXCEEDED.items():
             if used[name] > limit:
                 return OperationFailed(index, InvalidValue("too-large", None, name))

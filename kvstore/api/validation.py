@@ -10,16 +10,17 @@ part of a stored hash by which retries are recognised (see idempotency/legacy_me
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import get_args
+from typing import Any, get_args
 
 from kvstore.api import limits
 from kvstore.api.durations import shortest_duration_text
 from kvstore.api.idempotency import legacy_messages
+from kvstore.api.operations import Operands, OperationSpec
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
-from kvstore.cluster.model.operations import DIGITS_MAX, AddAction, AtomicOperation
+from kvstore.cluster.model.operations import DIGITS_MAX, Action, AtomicOperation
 from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
@@ -184,14 +185,13 @@ def operations(count: int) -> None:
         )
 
 
-def addition(by: int, minimum: int | None, maximum: int | None) -> AddAction:
-    """Validate the amount and the bounds of an increment, and return the action that performs the increment."""
-    for name, number in (("by", by), ("min", minimum), ("max", maximum)):
-        if number is not None and abs(number) >= _COUNTER_BOUND:
+def action(spec: OperationSpec[Any], given: Operands) -> Action:
+    """Validate the integer fields of an operation, and return the action that performs it."""
+    for name, number in given.integers.items():
+        if abs(number) >= _COUNTER_BOUND:
             raise invalid_parameter(name, f"the number has more than {DIGITS_MAX:,} digits")
-    if minimum is not None and maximum is not None and minimum > maximum:
-        raise invalid_parameter("min", "the lower bound of an increment must not be greater than its upper bound, max")
-    return AddAction(str(by), None if minimum is None else str(minimum), None if maximum is None else str(maximum))
+    built: Action = spec.build(given)
+    return built
 
 
 def transaction(steps: Sequence[tuple[bytes, AtomicOperation]]) -> None:

@@ -11,13 +11,13 @@ import json
 import math
 import operator
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
-from typing import Any, SupportsBytes, TypeVar, cast
+from typing import Any, SupportsBytes, TypeVar, get_args
 from uuid import UUID
 
 import msgspec
@@ -26,10 +26,11 @@ from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from kvstore.api.durations import parse_seconds
+from kvstore.api.operations import ATOMIC, OPERATIONS, spec_of
 from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
-from kvstore.values import AtomicUpdate, Compare, Count, Fence, Fencing, MaybeVersioned, Operation, Put, TxnStep
+from kvstore.values import Compare, Count, Fence, Fencing, MaybeVersioned, Operation, Put, TxnStep
 
 T = TypeVar("T")
 S = TypeVar("S", bound=TxnStep)
@@ -131,9 +132,14 @@ def to_seconds(name: str, argument: object) -> float:
     return seconds
 
 
-def ttl_seconds(operation: Put | AtomicUpdate) -> float | None:
+def ttl_seconds(operation: TxnStep) -> float | None:
     """Return the TTL of an operation that normalize_operation() has converted to seconds, or None if it has none."""
-    return cast("float | None", operation.ttl)
+    return getattr(operation, "ttl", None)
+
+
+def integers_of(operation: TxnStep, names: Iterable[str]) -> dict[str, int]:
+    """Return those of the named integer fields that a normalized operation has set."""
+    return {name: number for name in names if (number := getattr(operation, name)) is not None}
 
 
 def to_wait_seconds(argument: object) -> float | None:
@@ -275,15 +281,14 @@ _CONVERTERS: dict[str, Callable[[Any], object]] = {
     "ttl": partial(optional, to_seconds, "ttl"),
     "keep_ttl": bool,
     "content_type": lambda argument: to_header_text("content_type", argument) if argument else None,
-    "by": partial(to_int, "by"),
-    "min": partial(optional, to_int, "min"),
-    "max": partial(optional, to_int, "max"),
+    **{name: partial(to_int, name) for spec in ATOMIC for name in spec.integers},
 }
 """The function that converts each field of an operation, by the field's name."""
-_VALID_DEFAULTS = {"if_match": UNSET, "create": False, "keep_ttl": False} | dict.fromkeys(
-    ("fence", "ttl", "content_type", "min", "max")
-)
-"""Field values that need no conversion. Most fields have these values, so skipping their converters saves time."""
+_DEFAULTS: dict[type, dict[str, object]] = {
+    spec.step: dict(zip(spec.step.__struct_fields__[::-1], spec.step.__struct_defaults__[::-1], strict=False))
+    for spec in OPERATIONS.values()
+}
+"""The default values of each operation's fields. Most fields have these, and skipping their converters saves time."""
 
 
 def normalize_operation(operation: S) -> S:
@@ -293,10 +298,12 @@ def normalize_operation(operation: S) -> S:
     """
     kind = type(operation)
     if not issubclass(kind, TxnStep):
-        raise TypeError(f"An operation must be a Put, Get, Delete, Incr, Append, Touch or GetSet, not {kind.__name__}.")
+        *others, last = (step.__name__ for step in get_args(TxnStep))
+        raise TypeError(f"An operation must be a {', '.join(others)} or {last}, not {kind.__name__}.")
+    defaults = _DEFAULTS.get(kind) or _DEFAULTS[spec_of(operation).step]
     fields = asdict(operation)
     for name, argument in fields.items():
-        if argument is not _VALID_DEFAULTS.get(name, NODEFAULT):
+        if argument is not defaults.get(name, NODEFAULT):
             fields[name] = _CONVERTERS[name](argument)
     if fields.get("create"):
         fields |= {"if_match": to_condition(fields["if_match"], create=True), "create": False}

@@ -8,7 +8,7 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, assert_never
 
 import msgspec
 from msgspec import UNSET
@@ -18,7 +18,8 @@ from kvstore import values
 from kvstore.api import limits, size_limits, validation
 from kvstore.api.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
 from kvstore.api.idempotency import legacy_messages
-from kvstore.backends.arguments import to_bytes, ttl_seconds
+from kvstore.api.operations import Operands, spec_of, spec_of_action
+from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen
 from kvstore.cluster.model.consistency import Level
@@ -59,27 +60,6 @@ BatchItem = ValidatedOp | KvstoreError
 def validate_operation(operation: values.Operation, level: Level) -> ValidatedOp:
     """Validate a get, put or delete that is not part of a transaction. Raise BadRequest if it is invalid."""
     return ValidatedOp(validation.key(operation.key.encode()), _to_edit(operation, level), {})
-
-
-def validate_file_operation(operation: values.Operation, level: Level) -> ValidatedOp:
-    """Validate an operation like validate_operation(), but check its fields in the order that the file backend uses.
-
-    The order decides which error an invalid operation gets. Older releases include that error in the hash that
-    identifies a retried batch, so neither function may change its order.
-    """
-    try:
-        return validate_operation(operation, level)
-    except KvstoreError as error:
-        last_checked = error
-    validation.key(operation.key.encode())
-    if isinstance(operation, values.Put):
-        validation.value_size(len(to_bytes(operation.value)), limits.VALUE_BYTES_MAX)
-        validation.content_type(operation.content_type or limits.DEFAULT_CONTENT_TYPE)
-        if (ttl_s := ttl_seconds(operation)) is not None:
-            validation.ttl_ms(ttl_s * 1000)
-    if not isinstance(operation, values.Get):
-        validation.condition(_parse_condition(operation.if_match), level)
-    raise last_checked
 
 
 def validate_batch(
@@ -124,35 +104,32 @@ def _to_edit(step: values.Compare | values.TxnStep, level: Level) -> edits.Atomi
         return edits.AtomicOperation(edits.GetAction(), fence=_parse_fence(step.fence, level, "read"))
     if isinstance(step, values.Compare):
         return edits.AtomicOperation(
-            None, _parse_condition(step.version), None if step.value is None else to_bytes(step.value)
+            None, parse_condition(step.version), None if step.value is None else to_bytes(step.value)
         )
     fence = _parse_fence(step.fence, level, "written")
-    ttl_s = None if isinstance(step, values.Delete) else ttl_seconds(step)
+    ttl_s = ttl_seconds(step)
     ttl_ms = 0 if ttl_s is None else validation.ttl_ms(ttl_s * 1000)
     action = _to_action(step)
     return edits.AtomicOperation(
-        action, validation.condition(_parse_condition(step.if_match), level), None, fence, ttl_ms
+        action, validation.condition(parse_condition(step.if_match), level), None, fence, ttl_ms
     )
 
 
-def _to_action(
-    step: values.Put | values.Delete | values.AtomicUpdate,
-) -> edits.SetAction | edits.AddAction | edits.AppendAction | edits.TouchAction:
-    if isinstance(step, values.Delete):
-        return edits.SetAction(None)
-    if isinstance(step, values.Touch):
-        return edits.TouchAction()
-    if isinstance(step, values.Incr):
-        return validation.addition(step.by, step.min, step.max)
-    value = to_bytes(step.value)
-    content_type = validation.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE)
-    validation.value_size(len(value), limits.VALUE_BYTES_MAX)
-    if isinstance(step, values.Append):
-        return edits.AppendAction(value, content_type, limits.VALUE_BYTES_MAX)
-    return edits.SetAction(value, content_type, step.keep_ttl, returns_old=isinstance(step, values.GetSet))
+def _to_action(step: values.TxnStep) -> edits.Action:
+    spec = spec_of(step)
+    fields: Any = step  # The table says which fields the operation has.
+    value, content_type = b"", ""
+    if spec.has_value:
+        value = to_bytes(fields.value)
+        content_type = validation.content_type(fields.content_type or limits.DEFAULT_CONTENT_TYPE)
+        validation.value_size(len(value), limits.VALUE_BYTES_MAX)
+    keep_ttl = "keep_ttl" in spec.options and fields.keep_ttl
+    integers = integers_of(step, spec.integers) if spec.integers else {}
+    return validation.action(spec, Operands(value, content_type, keep_ttl, integers, limits.VALUE_BYTES_MAX))
 
 
-def _parse_condition(if_match: object) -> Condition:
+def parse_condition(if_match: object) -> Condition:
+    """Convert a normalized `if_match` argument to a condition. Raise BadRequest if the version is invalid."""
     if if_match is UNSET:
         return ALWAYS
     if if_match is None:
@@ -266,7 +243,7 @@ def evaluate_operation(
     evaluated = edits.evaluate([replace(edit, now_ms=view.now_ms)], base, view.version)
     if isinstance(evaluated, edits.OperationFailed):
         return operation_error(edit, evaluated.reason, verb), None
-    result = None if edit.action is None else _to_result(key.decode(), edit, evaluated.results[0], view)
+    result = None if edit.action is None else _to_result(key.decode(), edit.action, evaluated.results[0], view)
     return result, None if evaluated.record == base else evaluated.record
 
 
@@ -284,24 +261,24 @@ def _check_fence_granted(lock: LockState, base: Record, fence: FencingToken, ver
 
 
 def _to_result(
-    key: str, edit: edits.AtomicOperation, edited: edits.OperationResult, view: ReadView
+    key: str, action: edits.Action, edited: edits.OperationResult, view: ReadView
 ) -> values.Value | values.Written | int | None:
     receipt = view.receipt
-    action = edit.action
-    if (found := edited.returned_value) is not None and found.value is not None:
-        if isinstance(action, edits.AddAction):
-            return int(found.value)
-        version = version_text(found.version)
-        return values.Value(key, found.value, version, found.content_type, expires_in_s(found, view.now_ms), receipt)
-    if isinstance(action, edits.SetAction):
-        if action.returns_old:
-            return None
-    elif isinstance(action, edits.GetAction):
-        return None
-    elif isinstance(action, edits.TouchAction):
-        return True
-    level = receipt.level or str(Level.STRONG)
-    return values.Written(key, version_text(edited.version), level, receipt.acks or 1, receipt.n or 1, receipt)
+    found = edited.returned_value or _ABSENT
+    match result := spec_of_action(action).result:
+        case "version" | "size":
+            level = receipt.level or str(Level.STRONG)
+            return values.Written(key, version_text(edited.version), level, receipt.acks or 1, receipt.n or 1, receipt)
+        case "value" | "old value":
+            if found.value is None:
+                return None
+            left_s = expires_in_s(found, view.now_ms)
+            return values.Value(key, found.value, version_text(found.version), found.content_type, left_s, receipt)
+        case "number":
+            return int(found.value or 0)
+        case "expiry":
+            return True
+    assert_never(result)
 
 
 def _with_location(error: KvstoreError, location: dict[str, Any]) -> KvstoreError:

@@ -65,7 +65,7 @@ class LocalStore(ABC):
         return written
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
-        """Run an incr, append, touch or getset as a transaction of one operation, and return its result."""
+        """Run an atomic operation as a transaction of one operation, and return its result."""
         return (await self.txn([], [operation], options))[0]
 
     async def txn(

@@ -142,11 +142,7 @@ class Store(Protocol):
         ...
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
-        """Run an atomic read-modify-write operation on one key.
-
-        The result is the new number for Incr, a Written for Append, True for Touch, and the previous Value or None for
-        GetSet.
-        """
+        """Run an atomic operation on one key, and return the result that its row in kvstore/api/operations.py names."""
         ...
 
     async def txn(

@@ -5,73 +5,10 @@ types of common arguments. All classes are immutable, compare by their contents,
 processes.
 """
 
-from kvstore.values.arguments import Consistency, Count, Data, Duration, Fence, Fencing
-from kvstore.values.json_decoding import ANY_JSON, Decoded, decode_json
-from kvstore.values.operations import (
-    Append,
-    AtomicUpdate,
-    Compare,
-    Delete,
-    Get,
-    GetSet,
-    Incr,
-    Operation,
-    Put,
-    Touch,
-    TxnStep,
-)
-from kvstore.values.results import (
-    Decision,
-    Entry,
-    EntryWithValue,
-    Holder,
-    Leader,
-    ListPage,
-    LockInfo,
-    LockInfos,
-    LockLease,
-    MaybeVersioned,
-    Receipt,
-    Value,
-    Versioned,
-    Written,
-    common_prefix_entry,
-)
-
-__all__ = [
-    "ANY_JSON",
-    "Append",
-    "AtomicUpdate",
-    "Compare",
-    "Consistency",
-    "Count",
-    "Data",
-    "Decision",
-    "Decoded",
-    "Delete",
-    "Duration",
-    "Entry",
-    "EntryWithValue",
-    "Fence",
-    "Fencing",
-    "Get",
-    "GetSet",
-    "Holder",
-    "Incr",
-    "Leader",
-    "ListPage",
-    "LockInfo",
-    "LockInfos",
-    "LockLease",
-    "MaybeVersioned",
-    "Operation",
-    "Put",
-    "Receipt",
-    "Touch",
-    "TxnStep",
-    "Value",
-    "Versioned",
-    "Written",
-    "common_prefix_entry",
-    "decode_json",
-]
+# ruff: noqa: F403 - A list of the names would have to be kept in step with the modules.
+from kvstore.values.arguments import *
+from kvstore.values.json_decoding import *
+from kvstore.values.operations import *
+from kvstore.values.operations import AtomicUpdate as AtomicUpdate
+from kvstore.values.operations import TxnStep as TxnStep
+from kvstore.values.results import *

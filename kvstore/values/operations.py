@@ -7,6 +7,9 @@ import msgspec
 from kvstore.values.arguments import Data, Duration, Fence, Fencing
 from kvstore.values.results import MaybeVersioned
 
+__all__ = ["Append", "Compare", "Delete", "Get", "GetSet", "Incr", "Operation", "Put", "Touch"]
+"""The names that `import kvstore` offers."""
+
 
 class Put(msgspec.Struct, frozen=True):
     """An operation that writes a value in a batch or a transaction, like `put()`."""

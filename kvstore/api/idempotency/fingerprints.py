@@ -12,14 +12,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import NamedTuple, assert_never
 
 from msgspec import UNSET, msgpack
 
 from kvstore import values
 from kvstore.api.idempotency import legacy
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
+from kvstore.api.operations import fingerprint_fields
+from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import ConditionKind
 from kvstore.errors import BadRequest, OutcomeUnknown
 
@@ -77,25 +78,8 @@ def http_request_fingerprint(request: legacy.HttpRequest) -> bytes:
 def _edit_fields(key: bytes, edit: AtomicOperation) -> tuple[object, ...]:
     condition = _CONDITIONS[edit.condition.kind], edit.condition.version
     fence = None if edit.fence is None else (edit.fence.lock, edit.fence.number)
-    return key, _action_fields(edit), condition, edit.equals, fence, edit.ttl_ms
-
-
-def _action_fields(edit: AtomicOperation) -> tuple[object, ...]:
-    match action := edit.action:
-        case None:
-            return ("compare",)
-        case GetAction():
-            return ("get",)
-        case SetAction(value=None):
-            return ("delete",)
-        case SetAction():
-            return "getset" if action.returns_old else "put", action.value, action.content_type, action.keeps_ttl
-        case AddAction():
-            return "incr", action.by, action.minimum, action.maximum
-        case AppendAction():
-            return "append", action.value, action.content_type
-        case TouchAction():
-            return ("touch",)
+    action = ("compare",) if edit.action is None else fingerprint_fields(edit.action)
+    return key, action, condition, edit.equals, fence, edit.ttl_ms
 
 
 def _operation_fields(operation: values.Operation) -> tuple[object, ...]:
@@ -106,15 +90,10 @@ def _operation_fields(operation: values.Operation) -> tuple[object, ...]:
     condition = () if operation.if_match is UNSET else (operation.if_match,)
     if isinstance(operation, values.Delete):
         return "delete", operation.key, fence, condition
-    return (
-        "put",
-        operation.key,
-        fence,
-        condition,
-        operation.value,
-        operation.content_type or DEFAULT_CONTENT_TYPE,
-        operation.ttl,
-    )
+    if isinstance(operation, values.Put):
+        content_type = operation.content_type or DEFAULT_CONTENT_TYPE
+        return "put", operation.key, fence, condition, operation.value, content_type, operation.ttl
+    assert_never(operation)
 
 
 class FingerprintMatch(Enum):

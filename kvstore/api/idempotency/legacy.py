@@ -1,6 +1,6 @@
 """Request fingerprints (hashes that identify a retry) as the first release with idempotency keys computed them.
 
-The output of these functions must never change.
+The output of these functions must never change. A new operation needs nothing here.
 
 That release hashed the msgpack or repr() form of its internal objects. This module spells out those forms as literals,
 so that renaming a class or adding a field cannot change a fingerprint. The class and field names inside the string
@@ -13,12 +13,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, assert_never
 
 from msgspec import msgpack
 
 from kvstore.api.idempotency.legacy_messages import message_of
-from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
+from kvstore.api.operations import fingerprint_fields
+from kvstore.cluster.model.operations import (
+    Action,
+    AddAction,
+    AppendAction,
+    AtomicOperation,
+    GetAction,
+    SetAction,
+    TouchAction,
+)
 from kvstore.cluster.model.requests import Condition, ConditionKind, FencingToken
 from kvstore.errors import BadFence, KvstoreError, NeedsStrong, TooLarge
 
@@ -50,6 +59,9 @@ _CONDITIONS = {
     ConditionKind.IF_ABSENT: ("IF_ABSENT", 3),
 }
 _ERROR_NAMES: dict[type, str] = {TooLarge: "TooLarge", BadFence: "BadFence", NeedsStrong: "NeedsStrong"}
+
+REQUEST_ID_NAMES = {"put": "set", "delete": "set", "incr": "add"}
+"""The operations that enter the checksum of a request id under an older name. Replicas store that checksum."""
 
 Preconditions = tuple[frozenset[int] | str | None, int | None, frozenset[int] | str | None]
 """The If-Match, If-Unmodified-Since and If-None-Match headers of a request that has more than one simple condition."""
@@ -175,10 +187,11 @@ def _edit_array(edit: AtomicOperation, value_limit: int) -> tuple[object, ...]:
     return 4, action, condition, edit.equals, fence, edit.ttl_ms, 0, 0
 
 
-def _action(
-    action: GetAction | SetAction | AddAction | AppendAction | TouchAction, value_limit: int
-) -> tuple[str, int, dict[str, object]]:
+def _action(action: Action, value_limit: int) -> tuple[str, int, dict[str, object]]:
     """Return the class name, msgpack tag and fields with which an older release encoded an operation, such as a put."""
+    if not isinstance(action, GetAction | SetAction | AddAction | AppendAction | TouchAction):
+        # That release never ran this operation, so any form will do that distinguishes it from all other requests.
+        return "Newer", 0, {"fields": fingerprint_fields(action)}
     match action:
         case GetAction():
             return "Get", 1, {}
@@ -191,6 +204,7 @@ def _action(
             return "Append", 4, {"value": action.value, "content_type": action.content_type, "bytes_max": value_limit}
         case TouchAction():
             return "Touch", 5, {}
+    assert_never(action)
 
 
 def _hash_msgpack(content: object) -> bytes:

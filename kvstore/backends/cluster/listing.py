@@ -12,10 +12,9 @@ from kvstore.api.list_pages import LARGE_PAGES, PACKED_PAGE_TYPE, PackedPage
 from kvstore.api.paths import LISTING
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
+from kvstore.backends.cluster.older_nodes import send_with_new_listing_options
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import ListOptions, ReceivedPage
-from kvstore.errors import KvstoreError, Unsupported
 from kvstore.values import Entry, ListPage, common_prefix_entry
 
 _ACCEPT = {"Accept": f"{PACKED_PAGE_TYPE}, application/json"}
@@ -31,23 +30,8 @@ async def fetch_page(
     reverse = "true" if listing.reverse else ""
     texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
     parameters = {name: text for name, text in texts.items() if text}
-
-    def is_from_older_node(error: KvstoreError) -> bool:
-        # The client has validated these parameters, so a node rejects one only if it does not know it.
-        return error.code == "bad-parameter" and error.fields.get("parameter") in parameters
-
     request = Request("GET", LISTING, {**query, **parameters}, _ACCEPT_LARGE if is_large else _ACCEPT)
-    try:
-        response = await send_skipping_older_nodes(nodes, request, timeout_s, is_from_older_node)
-    except KvstoreError as error:
-        if not is_from_older_node(error):
-            raise
-        name = error.fields["parameter"]
-        detail = (
-            f"Unsupported listing option {name}: the node runs an older release that does not have it. "
-            "Upgrade the nodes, or list without this option."
-        )
-        raise Unsupported(detail, status=error.status, feature=name) from error
+    response = await send_with_new_listing_options(nodes, request, timeout_s, parameters)
     return responses.decode_response(response, _received_page_of, is_read=True)
 
 

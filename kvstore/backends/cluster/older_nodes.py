@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, Unsupported
 
 
 def _is_unknown_path(error: KvstoreError) -> bool:
@@ -31,3 +31,25 @@ async def send_skipping_older_nodes(
                 raise
             nodes.deprioritize(next(nodes.endpoints_in_order(None)))
     return await nodes.send(request, timeout_s)
+
+
+async def send_with_new_listing_options(
+    nodes: Nodes, request: Request, timeout_s: float, options: Collection[str]
+) -> NodeResponse:
+    """Send a listing to a node that knows these query parameters. Raise Unsupported if there is none."""
+
+    def is_from_older_node(error: KvstoreError) -> bool:
+        # The client has validated these parameters, so a node rejects one only if it does not know it.
+        return error.code == "bad-parameter" and error.fields.get("parameter") in options
+
+    try:
+        return await send_skipping_older_nodes(nodes, request, timeout_s, is_from_older_node)
+    except KvstoreError as error:
+        if not is_from_older_node(error):
+            raise
+        name = error.fields["parameter"]
+        detail = (
+            f"Unsupported listing option {name}: the node runs an older release that does not have it. "
+            "Upgrade the nodes, or list without this option."
+        )
+        raise Unsupported(detail, status=error.status, feature=name) from error

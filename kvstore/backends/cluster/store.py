@@ -277,10 +277,10 @@ class HttpStore:
 
     async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
         """Run a batch of independent operations, and return one result per operation, in the same order."""
-        from kvstore.backends.cluster.encoding import batch_results, operation_bodies  # noqa: PLC0415 - for a fast CLI start
+        from kvstore.backends.cluster.encoding import batch_results, legacy_batch_body  # noqa: PLC0415 - for a fast CLI start
 
         reads = [isinstance(operation, values.Get) for operation in operations]
-        body = operation_bodies.batch_body(operations)
+        body = legacy_batch_body.batch_body(operations)
         first_key = operations[0].key.encode() if operations and not any(reads) else None
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with

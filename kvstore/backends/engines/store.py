@@ -19,6 +19,7 @@ from kvstore.api import validation
 from kvstore.api.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.operations import returns_stored_value
 from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
 from kvstore.backends import local_ops
 from kvstore.backends.credentials import Credentials
@@ -40,7 +41,6 @@ from kvstore.backends.local_store import LocalStore
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
 from kvstore.backends.store import PLAIN_LISTING, TEMPORARY_ERRORS, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
-from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.outcomes import BreakResult
@@ -260,11 +260,8 @@ class EngineStore(LocalStore):
             return IdempotencyRecord(options.idempotency_key, _fingerprints(operations))
         if not self._idempotent or not any(local_ops.may_change(operation.edit) for operation in operations):
             return None
-        for operation in operations:
-            match operation.edit.action:
-                case edits.GetAction() | edits.SetAction(returns_old=True):
-                    # The results contain values. Store a second copy of a value only if the caller gave a key.
-                    return IdempotencyRecord()
+        if any(returns_stored_value(operation.edit) for operation in operations):
+            return IdempotencyRecord()  # Store a second copy of a value only if the caller gave a key.
         return IdempotencyRecord(
             GENERATED_KEY_PREFIX + secrets.token_hex(16), _fingerprints(operations), is_generated=True
         )

@@ -10,22 +10,17 @@ whose name contains the expiry time, so that any release deletes both rows when 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
 import msgspec
 
-from kvstore.api.idempotency import legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
 from kvstore.backends.file.entries import SWEEP_MAX
-from kvstore.backends.local_ops import BatchItem
-from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.errors import KvstoreError
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
@@ -66,18 +61,6 @@ def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTran
     is_same_record = versioned.metadata == results.metadata
     request.require_same((versioned.value or b"") if is_same_record else b"", results.metadata or b"")
     return [*map(local_ops.unpack_result, msgspec.json.decode(results.value))]
-
-
-def with_legacy_fingerprints(versioned: bytes, items: Sequence[BatchItem], level: Level) -> Fingerprints:
-    """Combine a request's hash with the hashes that older releases compute for it, one per consistency level.
-
-    The hashes show whether a reused idempotency key belongs to the same put, delete or batch.
-    """
-    at_level = partial(legacy.file_operations, items)
-    # The legacy fingerprint includes the error of each invalid operation. An older release may have found a different
-    # error, because it ran the checks in another order or at another consistency level.
-    has_errors = any(isinstance(item, KvstoreError) for item in items)
-    return Fingerprints(versioned, at_level(level.value), lambda: map(at_level, legacy.LEVELS), not has_errors)
 
 
 def _register_names(idempotency_key: str) -> tuple[bytes, bytes]:

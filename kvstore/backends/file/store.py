@@ -28,6 +28,7 @@ from kvstore.backends.file import entries, idempotency, watch
 from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.boot_id import monotonic_clock_id
 from kvstore.backends.file.entries import NeedsWriteTransaction
+from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fingerprints
 from kvstore.backends.file.lock_waiter import FileLockWaiter
 from kvstore.backends.file.register import Contender, FileLeaseTracker, FileRegister, LockRegister
 from kvstore.backends.file.storage_errors import register_client_error, to_client_error
@@ -73,7 +74,7 @@ tasks.
 class FileStore(LocalStore):
     """A store in one file that the processes of a host share. The Store protocol documents each method in full."""
 
-    _validate = staticmethod(local_ops.validate_file_operation)
+    _validate = staticmethod(validate_file_operation)
     works_between_calls = False
 
     def __init__(
@@ -225,7 +226,7 @@ class FileStore(LocalStore):
         if not any(map(local_ops.may_change, edits)):
             return await self._read_or_write(partial(work, now_ms=self._clock.wall_ms()), options.timeout_s)
         return await self._write_once(
-            lambda: idempotency.with_legacy_fingerprints(fingerprint(), items, level),
+            lambda: with_legacy_fingerprints(fingerprint(), items, level),
             work,
             options,
             is_read=not any(edit.writes for edit in edits),

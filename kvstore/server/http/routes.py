@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 from kvstore.api import paths
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
+from kvstore.api.operations import ATOMIC, ATOMIC_PATHS, DELETE, GET, PUT, OperationSpec
 from kvstore.server.auth.permissions import Permission
-from kvstore.server.http.access.authorization import Requirement, Scope
+from kvstore.server.http.access.authorization import Requirement, Scope, permissions_of
 from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.handlers import (
     atomic_operations,
@@ -20,7 +23,6 @@ from kvstore.server.http.handlers import (
     status,
     tokens,
 )
-from kvstore.server.http.handlers.atomic_operations import ActionParser, look_up
 from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.kv import KeyHandlers
@@ -42,26 +44,23 @@ from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.response import Response
 
-KEY_PREFIXES = (paths.KEYS, paths.INCR, paths.APPEND, paths.TOUCH, paths.GETSET)
+KEY_PREFIXES = (paths.KEYS, *ATOMIC_PATHS)
 """The path prefixes that are followed by a key. The other prefixes are followed by a name, such as a lock name."""
 
-READ = Requirement(Permission.READ, Scope.NAME)
-WRITE = Requirement(Permission.WRITE, Scope.NAME)
-READ_WRITE = Requirement(Permission.WRITE, Scope.NAME, Permission.READ)
-LOCK = Requirement(Permission.LOCK, Scope.NAME)
-ADMIN_NAME = Requirement(Permission.ADMIN, Scope.NAME)
-READ_KEY = Requirement(Permission.READ, Scope.KEY)
-READ_SOME = Requirement(Permission.READ, Scope.PREFIX)
-LOCK_SOME = Requirement(Permission.LOCK, Scope.PREFIX)
-ADMIN_SOME = Requirement(Permission.ADMIN, Scope.PREFIX)
-READ_WRITE_PREFIX = Requirement(Permission.WRITE, Scope.WHOLE_PREFIX, Permission.READ)
-READ_ALL = Requirement(Permission.READ, Scope.EVERYTHING)
-ADMIN = Requirement(Permission.ADMIN, Scope.EVERYTHING)
-PER_OPERATION = Requirement(None, Scope.EACH)
-ANY_TOKEN = Requirement(None, Scope.NOTHING)
-HEALTH = Requirement(None, Scope.HEALTH)
-METRICS = Requirement(None, Scope.METRICS)
-PUBLIC = Requirement(None, Scope.ANYBODY)
+LOCK = Requirement(Scope.NAME, (Permission.LOCK,))
+ADMIN_NAME = Requirement(Scope.NAME, (Permission.ADMIN,))
+READ_KEY = Requirement(Scope.KEY, (Permission.READ,))
+READ_SOME = Requirement(Scope.PREFIX, (Permission.READ,))
+LOCK_SOME = Requirement(Scope.PREFIX, (Permission.LOCK,))
+ADMIN_SOME = Requirement(Scope.PREFIX, (Permission.ADMIN,))
+READ_WRITE_PREFIX = Requirement(Scope.WHOLE_PREFIX, (Permission.WRITE, Permission.READ))
+READ_ALL = Requirement(Scope.EVERYTHING, (Permission.READ,))
+ADMIN = Requirement(Scope.EVERYTHING, (Permission.ADMIN,))
+PER_OPERATION = Requirement(Scope.EACH)
+ANY_TOKEN = Requirement(Scope.NOTHING)
+HEALTH = Requirement(Scope.HEALTH)
+METRICS = Requirement(Scope.METRICS)
+PUBLIC = Requirement(Scope.ANYBODY)
 
 RouteGroup = dict[str, RoutesByMethod]
 """Routes by path or path prefix, and then by HTTP method."""
@@ -96,22 +95,24 @@ def _key_routes(service: HttpService) -> RouteGroup:
     parsers = service.query_parsers
     kv = KeyHandlers(service)
 
-    def atomic(parse: ActionParser, requires: Requirement, parser: str, has_value: bool = False) -> RoutesByMethod:
-        serve, replay = partial(atomic_operations.serve, parse), replaying(partial(look_up, parse, has_value=has_value))
-        return {"POST": Route(serve, requires, "write", parsers[parser], decode_key, _accepts_json, replay=replay)}
+    def requires(spec: OperationSpec[Any]) -> Requirement:
+        return Requirement(Scope.NAME, permissions_of(spec))
 
-    replay_put = replaying(partial(look_up, atomic_operations.put, has_value=True))
-    replay_delete = replaying(partial(look_up, atomic_operations.delete))
-    get = Route(kv.get, READ, "read", parsers["read"], decode_key, serve_fast=kv.begin_get)
-    put = Route(kv.put, WRITE, "write", parsers["put"], decode_key, serve_fast=kv.begin_put, replay=replay_put)
-    delete = Route(kv.delete, WRITE, "write", parsers["delete"], decode_key, replay=replay_delete)
-    return {
-        paths.KEYS: {**_get_and_head(get), "PUT": put, "DELETE": delete},
-        paths.INCR: atomic(atomic_operations.incr, READ_WRITE, "incr"),
-        paths.APPEND: atomic(atomic_operations.append, WRITE, "append", has_value=True),
-        paths.TOUCH: atomic(atomic_operations.touch, WRITE, "touch"),
-        paths.GETSET: atomic(atomic_operations.getset, READ_WRITE, "getset", has_value=True),
+    def write(
+        spec: OperationSpec[Any], serve: Callable[[RequestContext], Awaitable[Response | None]], **more: Any
+    ) -> dict[str, Route]:
+        replay = replaying(partial(atomic_operations.look_up, spec))
+        return {
+            spec.method: Route(serve, requires(spec), "write", parsers[spec.name], decode_key, replay=replay, **more)
+        }
+
+    get = Route(kv.get, requires(GET), "read", parsers["read"], decode_key, serve_fast=kv.begin_get)
+    routes: RouteGroup = {
+        paths.KEYS: _get_and_head(get) | write(PUT, kv.put, serve_fast=kv.begin_put) | write(DELETE, kv.delete)
     }
+    for spec in ATOMIC:
+        routes[spec.path] = write(spec, partial(atomic_operations.serve, spec), check_headers=_accepts_json)
+    return routes
 
 
 def _lock_routes(service: HttpService) -> RouteGroup:
@@ -253,7 +254,7 @@ def _node_routes(service: HttpService, reference: ReferenceHandlers) -> RouteGro
     }
 
 
-def _get_and_head(route: Route) -> RoutesByMethod:
+def _get_and_head(route: Route) -> dict[str, Route]:
     return {"GET": route, "HEAD": route}
 
 

@@ -23,7 +23,8 @@ def test_all_matches_the_lazy_imports_the_type_stub_and_the_public_classes() -> 
     assert sorted(kvstore.__all__) == sorted(kvstore._MODULE_BY_NAME)
     assert set(kvstore.__all__) <= set(dir(kvstore))
     stub = Path(kvstore.__file__).with_suffix(".pyi").read_text()
-    assert sorted(re.findall(r"import (\w+) as \1$", stub, re.MULTILINE)) == kvstore.__all__
+    named_in_stub = re.findall(r"import (\w+) as \1$", stub, re.MULTILINE)
+    assert sorted([*named_in_stub, *values.operations.__all__]) == kvstore.__all__
     for module in (errors, values):
         public = {
             name

@@ -4,30 +4,22 @@ from __future__ import annotations
 
 import os
 import re
+from typing import Any
 from urllib.parse import quote
 
 from msgspec.structs import replace
 
 from kvstore.api import paths
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.backends.arguments import to_bytes, ttl_seconds
+from kvstore.api.operations import NEVER, OperationSpec, spec_of
+from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed
-from kvstore.values import Append, Delete, Fence, Get, GetSet, Incr, Put, Touch, TxnStep
+from kvstore.values import Fence, Get, TxnStep
 
 JSON = {"Content-Type": "application/json"}
 _NEEDS_NO_QUOTING = re.compile(r"[A-Za-z0-9_.~/-]*").fullmatch
-WITH_VALUE = (Put, Append, GetSet)
-_ROUTES = {
-    Get: ("GET", paths.KEYS),
-    Put: ("PUT", paths.KEYS),
-    Delete: ("DELETE", paths.KEYS),
-    Incr: ("POST", paths.INCR),
-    Append: ("POST", paths.APPEND),
-    Touch: ("POST", paths.TOUCH),
-    GetSet: ("POST", paths.GETSET),
-}
 
 
 def query_of(options: CallOptions, **extra: str | int | None) -> dict[str, str]:
@@ -42,23 +34,24 @@ def query_of(options: CallOptions, **extra: str | int | None) -> dict[str, str]:
 
 def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False) -> Request:
     """Build the request that reads or writes one key."""
-    method, path_prefix = _ROUTES[type(step)]
-    path = path_prefix + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
+    spec = spec_of(step)
+    path = spec.path + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
     query = query_of(options)
     headers = _condition_headers(step)
     body = b""
     if isinstance(step, Get):
-        return Request(method, path, query, headers)
-    for name, value in specific_fields(step).items():
+        return Request(spec.method, path, query, headers)
+    for name, value in specific_fields(spec, step).items():
         query[name.replace("_", "-")] = str(value).lower()
-    if isinstance(step, WITH_VALUE):
-        headers["Content-Type"] = step.content_type or DEFAULT_CONTENT_TYPE
-        body = to_bytes(step.value)
+    if spec.has_value:
+        fields: Any = step
+        headers["Content-Type"] = fields.content_type or DEFAULT_CONTENT_TYPE
+        body = to_bytes(fields.value)
     # A write that is conditional on one version is safe to retry: once it is applied, that version never matches again.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
-    ttl_s = None if isinstance(step, Delete) else ttl_seconds(step)
+    ttl_s = ttl_seconds(step)
     return Request(
-        method, path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed, may_have_id=True
+        spec.method, path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed, may_have_id=True
     )
 
 
@@ -94,11 +87,11 @@ def _condition_headers(operation: TxnStep) -> dict[str, str]:
     return headers
 
 
-def specific_fields(step: TxnStep) -> dict[str, int | str]:
+def specific_fields(spec: OperationSpec[Any], step: TxnStep) -> dict[str, Any]:
     """Return the JSON fields that are specific to the type of an operation, such as the `by` of an increment."""
-    if isinstance(step, (Put, GetSet)):
-        return {"keep_ttl": True} if step.keep_ttl else {}
-    if isinstance(step, Incr):
-        numbers = {"by": step.by, "min": step.min, "max": step.max}
-        return {name: number for name, number in numbers.items() if number is not None}
-    return {"ttl": "never"} if isinstance(step, Touch) and step.ttl is None else {}
+    fields: dict[str, Any] = integers_of(step, spec.integers) if spec.integers else {}
+    if getattr(step, "keep_ttl", False):
+        fields["keep_ttl"] = True
+    if spec.required == "ttl" and ttl_seconds(step) is None:
+        fields["ttl"] = NEVER
+    return fields

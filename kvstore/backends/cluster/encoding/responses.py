@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any, TypeVar, assert_never
 
 import msgspec
 from msgspec.structs import asdict
@@ -16,6 +16,7 @@ from msgspec.structs import asdict
 from kvstore import errors
 from kvstore.api.durations import parse_duration
 from kvstore.api.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
+from kvstore.api.operations import spec_of
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
 from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -24,13 +25,10 @@ from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied, Outcom
 from kvstore.values import (
     Decision,
     Get,
-    GetSet,
-    Incr,
     ListPage,
     LockInfo,
     Operation,
     Receipt,
-    Touch,
     TxnStep,
     Value,
     Written,
@@ -142,17 +140,19 @@ def batch_result_of(operation: Operation, result: Mapping[str, Any], receipt: Re
 def atomic_result_of(step: TxnStep, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written | int | None:
     """Decode the result of an atomic operation, or of one operation of a transaction."""
     version = result["version"]
-    match step:
-        case Get():
+    match kind := spec_of(step).result:
+        case "value":
             return None if version is None else _value_from_json(step.key, result, receipt)
-        case GetSet():
+        case "old value":
             return None if result["old"] is None else _value_from_json(step.key, result["old"], receipt)
-        case Incr():
+        case "number":
             return msgspec.convert(result["value"], int)
-        case Touch():
+        case "expiry":
             return True
-    receipt = receipt or Receipt()
-    return Written(step.key, version, "strong", receipt.acks or 0, receipt.n or 0, receipt)
+        case "version" | "size":
+            receipt = receipt or Receipt()
+            return Written(step.key, version, "strong", receipt.acks or 0, receipt.n or 0, receipt)
+    assert_never(kind)
 
 
 def _value_from_json(key: str, found: Mapping[str, Any], receipt: Receipt | None) -> Value:

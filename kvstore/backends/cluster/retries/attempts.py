@@ -21,7 +21,8 @@ from typing import Any
 
 from kvstore.api import request_ids
 from kvstore.api.connection_problems import PROTOCOL
-from kvstore.api.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING, LOCKS, TOUCH, TXN
+from kvstore.api.operations import ATOMIC_PATHS
+from kvstore.api.paths import BATCH, COUNT, KEYS, LISTING, LOCKS, TXN
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.node_request import Request
@@ -61,7 +62,7 @@ FAST_PATH_TIMEOUT_S_MIN = 0.5
 CLOCK_PROBE_SHARE = 0.25
 """The fraction of its remaining time that a write may spend on fetching the cluster's time for its request id."""
 NEW_TOKEN = "KV-New-Token"
-_SHORT_REQUESTS = (KEYS, INCR, APPEND, TOUCH, GETSET, TXN, LOCKS)
+_SHORT_REQUESTS = (KEYS, *ATOMIC_PATHS, TXN, LOCKS)
 
 log = logging.getLogger("kvstore.client")
 

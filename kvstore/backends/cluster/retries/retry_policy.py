@@ -17,10 +17,11 @@ import math
 
 from kvstore.api import request_ids
 from kvstore.api.connection_problems import combined_problem_fields
-from kvstore.api.paths import APPEND, BATCH, GENERATED_KEY_PREFIX, LISTING, TXN
+from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.backends.cluster.encoding.responses import NOT_FOUND, is_foreign, unconfirmed_write_error
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
+from kvstore.backends.cluster.retries.older_nodes import may_mistake_retry
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import (
@@ -139,7 +140,7 @@ class RetryPolicy:
         if isinstance(error, OutcomeUnknown):
             self.may_be_applied = True
             may_retry = request.may_repeat or self.key is not None
-        if _may_mistake_retry(request, error):  # Another node may recognise the request.
+        if may_mistake_retry(request, error):  # Another node may recognise the request.
             self.error = error
             self.not_before_s[endpoint] = math.inf
             return
@@ -242,13 +243,3 @@ class RetryPolicy:
 def rejects_idempotency_key(error: KvstoreError) -> bool:
     """Return True if the error says that the node does not accept an idempotency key for this request at present."""
     return error.code == "bad-parameter" and error.fields.get("parameter") == "idempotency"
-
-
-def _may_mistake_retry(request: Request, error: KvstoreError) -> bool:
-    """Return True if an `idempotency-key-reused` error may be false.
-
-    Nodes of older releases include their own settings in the hash that identifies a request. Such a node can mistake a
-    retry for a different request if the first attempt went to a node with other settings.
-    """
-    depends_on_settings = request.path in (TXN, BATCH, LISTING) or request.path.startswith(APPEND)
-    return depends_on_settings and error.code == "idempotency-key-reused" and "fingerprint_version" not in error.fields

@@ -21,14 +21,14 @@ from urllib.parse import unquote, unquote_to_bytes
 
 from msgspec import Struct
 
-from kvstore.api.paths import APPEND, ELECTIONS, GETSET, INCR, KEYS, LOCKS, TOUCH, VOTES
+from kvstore.api.operations import ATOMIC_PATHS
+from kvstore.api.paths import ELECTIONS, KEYS, LOCKS, VOTES
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
 
 _READS = frozenset({"GET", "HEAD"})
 _INTERNAL_KEY_ROUTES = ((LOCKS, lock_key), (VOTES, vote_key), (ELECTIONS, lock_key))
-_ATOMIC_OPERATIONS = (INCR, APPEND, TOUCH, GETSET)
 
 
 class Destination(Struct, frozen=True, gc=False):
@@ -55,7 +55,7 @@ def route_of(
         to_primary = "KV-Fence" in headers if is_read else query.get("consistency", Level.STRONG) == Level.STRONG
         raw = path[len(KEYS) :]
         return Destination(unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary)
-    if path.startswith(_ATOMIC_OPERATIONS):
+    if path.startswith(ATOMIC_PATHS):
         return Destination(unquote_to_bytes(path.split("/", 3)[3]), True)
     for prefix, internal_key in _INTERNAL_KEY_ROUTES:
         if path.startswith(prefix):

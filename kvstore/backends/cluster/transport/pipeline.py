@@ -13,8 +13,6 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-import aiohappyeyeballs
-
 from kvstore.api import shared_calls
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.transport.connection_errors import connect_error
@@ -180,6 +178,8 @@ class Pipeline(SmallClient[PipelineConnection]):
 
     async def _connect_by_name(self, endpoint: str, deadline_s: float, connect_s: float) -> PipelineConnection:
         """Resolve the host name, connect, and remember the address. Raises NoNodeReachable and RuntimeError."""
+        import aiohappyeyeballs  # noqa: PLC0415 - for a fast CLI start
+
         try:
             async with asyncio.timeout_at(deadline_s):
                 addresses = await _resolve_host(endpoint)

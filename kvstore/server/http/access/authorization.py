@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from aiohttp import hdrs
 
 from kvstore.api.error_mapping import rfc3339
+from kvstore.api.operations import OperationSpec
 from kvstore.api.paths import CONSOLE, KEYS, LIVE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencingToken
@@ -82,13 +83,25 @@ class Scope(Enum):
     """The route can be used without an access token."""
 
 
-class Requirement(NamedTuple):
-    """The permission that a route requires from the caller's access token."""
+_SCOPES_WITHOUT_PERMISSIONS = (Scope.EACH, Scope.NOTHING, Scope.HEALTH, Scope.METRICS)
 
-    permission: Permission | None
+
+class Requirement(NamedTuple):
+    """The permissions that a route requires from the caller's access token, all for the same keys."""
+
     scope: Scope
-    second_permission: Permission | None = None
-    """A second permission that the route requires for the same keys."""
+    permissions: tuple[Permission, ...] = ()
+    """If the scope needs permissions and there are none, every request is denied."""
+
+    @property
+    def permission(self) -> Permission | None:
+        """The main permission, which the audit log shows."""
+        return self.permissions[0] if self.permissions else None
+
+
+def permissions_of(spec: OperationSpec[Any]) -> tuple[Permission, ...]:
+    """Return the permissions that an operation needs for its key."""
+    return tuple(map(Permission, spec.permissions))
 
 
 class ProtectedRoute(Protocol):
@@ -178,17 +191,17 @@ class AccessControl:
             if is_cache_valid and rest_of_path.startswith(prefixes):
                 context.caller = caller
                 return
-        permission, scope, second_permission = route.requires
+        scope, permissions = route.requires
         if scope in self._open_scopes:
             return
         context.caller = self.authenticate(context)
-        if permission is not None:
+        if not permissions and scope not in _SCOPES_WITHOUT_PERMISSIONS:
+            raise self._undeclared_permissions()
+        for permission in permissions:
             self._check_permission(context, route, permission, rest_of_path)
-        if second_permission is not None:
-            self._check_permission(context, route, second_permission, rest_of_path)
-        elif is_key_route and permission is not None and context.parse_cache and not is_cache_valid:
+        if is_key_route and len(permissions) == 1 and context.parse_cache and not is_cache_valid:
             # The parse cache is not empty, so these headers have been seen before and are worth caching a result for.
-            context.parse_cache[route.kind] = self._cache_entry(context.caller, permission)
+            context.parse_cache[route.kind] = self._cache_entry(context.caller, permissions[0])
 
     def _cache_entry(self, caller: Caller, permission: Permission) -> _CachedAuthorization:
         prefixes = (
@@ -245,6 +258,19 @@ class AccessControl:
             raise self.permission_denied(caller, PermissionGrant(permission, name.decode()))
         if fence is not None:
             self.require(caller, Permission.LOCK, fence.lock.encode())
+
+    def require_all(
+        self, caller: Caller, permissions: tuple[Permission, ...], name: bytes, fence: FencingToken | None
+    ) -> None:
+        """Call require() for each permission of an operation. An operation without any is denied."""
+        if not permissions:
+            raise self._undeclared_permissions()
+        for permission in permissions:
+            self.require(caller, permission, name, fence)
+
+    def _undeclared_permissions(self) -> Problem:
+        self.failures["forbidden"] += 1
+        return Problem("forbidden", "Permission denied: no permission allows this operation. Nothing was done.")
 
     def permission_denied(self, caller: Caller, grant: PermissionGrant) -> Problem:
         """Count an authorization failure, and return the 403 error for a caller that lacks the permission `grant`."""

@@ -17,10 +17,11 @@ from time import monotonic
 from typing import Protocol, cast
 
 from kvstore.api import limits
+from kvstore.api.operations import returns_stored_value
 from kvstore.api.size_limits import bytes_sent, check_transaction
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AtomicOperation, GetAction, OperationFailed
+from kvstore.cluster.model.operations import AtomicOperation, OperationFailed
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
@@ -128,9 +129,7 @@ class ValueBudget:
         """
         began_s = monotonic()
         sent = bytes_sent(edit for _, edit in edits)
-        if once is not None and any(
-            edit.action == GetAction() or getattr(edit.action, "returns_old", 0) for _, edit in edits
-        ):
+        if once is not None and any(returns_stored_value(edit) for _, edit in edits):
             # A retry loads the values that were recorded with the first response, even if the keys are gone by now.
             record = once.record_key(min(key for key, _ in edits), self._view.topology.partitions)
             sent += (await self._sizes(context, (record,)))[record]

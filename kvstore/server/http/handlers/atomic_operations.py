@@ -1,4 +1,4 @@
-"""Handles the atomic operations on one key: /v1/incr, /v1/append, /v1/touch and /v1/getset.
+"""Handles the atomic operations on one key, such as POST /v1/incr/{key}. kvstore/api/operations.py lists them.
 
 A PUT or DELETE also runs here if it keeps the TTL or needs an idempotency record. All of these writes use the strong
 consistency level and go through transact(), which also runs transactions (txn.py).
@@ -6,11 +6,11 @@ consistency level and go through transact(), which also runs transactions (txn.p
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from math import inf
 from time import monotonic
-from typing import Any
+from typing import Any, assert_never
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -18,19 +18,18 @@ from msgspec.structs import replace
 from kvstore.api import validation
 from kvstore.api.error_mapping import operation_error, outcome_verb, rfc3339
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.idempotency.legacy import REQUEST_ID_NAMES
 from kvstore.api.limits import VALUE_BYTES_CEILING
+from kvstore.api.operations import Operands, OperationSpec, fingerprint_fields, spec_of_action
 from kvstore.api.paths import value_fields
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import (
-    AddAction,
-    AppendAction,
+    Action,
     AtomicOperation,
-    GetAction,
     OperationFailed,
     OperationResult,
     SetAction,
-    TouchAction,
     fits_request_log,
 )
 from kvstore.cluster.model.requests import (
@@ -73,67 +72,35 @@ from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
 
 JsonObject = dict[str, Any]
-WriteAction = SetAction | AddAction | AppendAction | TouchAction
-ActionParser = Callable[[RequestContext], Awaitable[WriteAction]]
-_OPERATION_NAMES = {SetAction: b"set", AddAction: b"add", AppendAction: b"append", TouchAction: b"touch"}
-"""The name under which each atomic operation enters the checksum that identifies a retried request. Replicas store that
-checksum, so do not change these names.
-"""
 
 
-async def incr(context: RequestContext) -> AddAction:
-    """Parse POST /v1/incr/{key}, which adds to a counter."""
-    if await context.read_body(context.service.value_bytes_max):
-        raise invalid_parameter("body", "an increment takes no request body; give the amount in the query, as in ?by=5")
-    return validation.addition(context.params.by, context.params.min, context.params.max)
+async def _parse_action(spec: OperationSpec[Any], context: RequestContext) -> Action:
+    """Read the request body, and build the operation's action from the body and the query."""
+    limit = context.service.value_bytes_max
+    content_type = ""
+    if spec.has_value:
+        reject_content_encoding(context.request.headers)
+        content_type = content_type_to_store(context.request.headers)
+    body = await context.read_body(limit if spec.has_value or spec.integers else 0)
+    if body and spec.integers and not spec.has_value:
+        advice = f"give the amount in the query, as in ?{next(iter(spec.integers))}=5"
+        raise invalid_parameter("body", f"{spec.noun} takes no request body; {advice}")
+    params = context.params
+    return validation.action(spec, Operands(body, content_type, params.keep_ttl, dict(params.integers), limit))
 
 
-async def append(context: RequestContext) -> AppendAction:
-    """Parse POST /v1/append/{key}, which appends the request body to a value."""
-    return AppendAction(*await _read_value(context), context.service.value_bytes_max)
+async def serve(spec: OperationSpec[Any], context: RequestContext) -> Response:
+    """Handle a request to the route of an atomic operation."""
+    return await write(context, await _parse_action(spec, context))
 
 
-async def touch(context: RequestContext) -> TouchAction:
-    """Parse POST /v1/touch/{key}, which sets a new TTL on a value."""
-    await context.read_body(0)
-    return TouchAction()
-
-
-async def getset(context: RequestContext) -> SetAction:
-    """Parse POST /v1/getset/{key}, which writes a value and returns the previous one."""
-    return SetAction(*await _read_value(context), context.params.keep_ttl, returns_old=True)
-
-
-async def put(context: RequestContext) -> SetAction:
-    """Parse a rejected PUT for the lookup of its stored response. kv.py handles the request itself."""
-    return SetAction(*await _read_value(context), context.params.keep_ttl)
-
-
-async def delete(context: RequestContext) -> SetAction:
-    """Parse a rejected DELETE for the lookup of its stored response. kv.py handles the request itself."""
-    await context.read_body(0)
-    return SetAction(None)
-
-
-async def _read_value(context: RequestContext) -> tuple[bytes, str]:
-    """Read the request body, and return it with the content type to store."""
-    reject_content_encoding(context.request.headers)
-    content_type = content_type_to_store(context.request.headers)
-    return await context.read_body(context.service.value_bytes_max), content_type
-
-
-async def serve(parse: ActionParser, context: RequestContext) -> Response:
-    """Run the action that `parse` finds in a request."""
-    return await write(context, await parse(context))
-
-
-async def look_up(parse: ActionParser, context: RequestContext, *, has_value: bool = False) -> Replay:
-    """Find the stored response to a write. `has_value` says whether the request body is a value."""
+async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
+    """Find the stored response to an atomic operation, a PUT or a DELETE."""
     found = None
-    if has_value:  # A body above this node's limit is read only if there is a record to compare it with.
+    if spec.has_value:  # A body above this node's limit is read only if there is a record to compare it with.
         found = await atomic_writes.read(context, context.name)
-        await context.read_body(VALUE_BYTES_CEILING)  # The context keeps the body for parse().
-    edit, preconditions = _edit_of(context, await parse(context))
+        await context.read_body(VALUE_BYTES_CEILING)  # The context keeps the body for _parse_action().
+    edit, preconditions = _edit_of(context, await _parse_action(spec, context))
     fingerprints = atomic_writes.fingerprints_of_write(context, context.name, edit, preconditions)
     queue_ticket_from_headers(context.request.headers)  # An invalid request gets no replay.
     sessions.attach(context)
@@ -141,7 +108,7 @@ async def look_up(parse: ActionParser, context: RequestContext, *, has_value: bo
     return lambda: _response(context, edit, atomic_writes.replay(context, record, fingerprints, 1))
 
 
-async def write(context: RequestContext, action: WriteAction) -> Response:
+async def write(context: RequestContext, action: Action) -> Response:
     """Run an atomic operation on the key in the request's path, if the conditions in the request's headers hold."""
     key = context.name
     edit, preconditions = _edit_of(context, action)
@@ -159,7 +126,7 @@ async def write(context: RequestContext, action: WriteAction) -> Response:
     return _response(context, edit, completed)
 
 
-def _edit_of(context: RequestContext, action: WriteAction) -> tuple[AtomicOperation, Preconditions | None]:
+def _edit_of(context: RequestContext, action: Action) -> tuple[AtomicOperation, Preconditions | None]:
     """Combine an action with the request's headers. Also return the conditions that the cluster cannot check."""
     headers, params = context.request.headers, context.params
     condition, preconditions = write_condition(headers, params.level)
@@ -168,9 +135,10 @@ def _edit_of(context: RequestContext, action: WriteAction) -> tuple[AtomicOperat
 
 
 def _response(context: RequestContext, edit: AtomicOperation, completed: TxnCompleted) -> Response:
+    assert edit.action is not None
     (result,) = results_of(context, [(context.name, edit)], completed)
     counts = {"acks": len(completed.replicas), "replicas": context.service.view.topology.n}
-    fields = result_fields(context.name, edit, result) | {"consistency": Level.STRONG} | counts
+    fields = result_fields(context.name, edit.action, result) | {"consistency": Level.STRONG} | counts
     etag = "" if edit.action == SetAction(None) else f'ETag: "{fields["version"]}"\r\n'
     return json_response(fields, headers=etag + success_headers(context, completed))
 
@@ -181,17 +149,18 @@ def _needs_transaction(edit: AtomicOperation, result: object) -> bool:
     return is_too_large and isinstance(edit.action, SetAction) and edit.action.returns_old
 
 
-def _request_id_of(context: RequestContext, action: WriteAction) -> RequestId | None:
+def _request_id_of(context: RequestContext, action: Action) -> RequestId | None:
     """Return the client-generated id by which replicas detect a retry of this write.
 
     Return None if the write has no such id, or if its value is so large that it must run as a transaction.
     """
-    if isinstance(action, SetAction) and action.returns_old:
+    if isinstance(action, SetAction) and action.returns_old and not fits_request_log(action.value, action.content_type):
         # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
-        is_small = fits_request_log(action.value, action.content_type)
-        return keys.request_id_of(context, b"getset", action.value) if is_small else None
-    operand = action.by.encode() if isinstance(action, AddAction) else getattr(action, "value", None)
-    return keys.request_id_of(context, _OPERATION_NAMES[type(action)], operand)
+        return None
+    name, *fields = fingerprint_fields(action)
+    operand = fields[0] if fields else None
+    checked = operand.encode() if isinstance(operand, str) else operand
+    return keys.request_id_of(context, REQUEST_ID_NAMES.get(name, name).encode(), checked)
 
 
 async def _getset_as_transaction(context: RequestContext, edit: AtomicOperation, request_id: RequestId) -> TxnCompleted:
@@ -238,7 +207,8 @@ async def transact(
     began_s = monotonic()
     recorded = await atomic_writes.read_if_likely_retry(context, edits) if idempotency_key else None
     left_s = min(left_s, timeout_s) - (monotonic() - began_s)
-    request = TransactionRequest(edits, needed, left_s, idempotency_key, rejection=too_large, stored_sizes=sizes)
+    protocol = max((spec_of_action(edit.action).protocol for _, edit in edits if edit.action is not None), default=0)
+    request = TransactionRequest(edits, needed, left_s, idempotency_key, [], too_large, sizes, protocol)
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
     match recorded or await context.service.backend.transact(request):
         case TxnKeyReused() as found:
@@ -300,7 +270,7 @@ def _receipt(context: RequestContext, replicas: Sequence[str]) -> str:
     return format_receipt(context.service.view, Level.STRONG, context.params.writes_needed, len(replicas), replicas)
 
 
-def result_fields(key: bytes, edit: AtomicOperation, result: OperationResult) -> JsonObject:
+def result_fields(key: bytes, action: Action, result: OperationResult) -> JsonObject:
     """Return the JSON fields that describe the result of one operation.
 
     The expiry is an absolute time, so that a replayed response is identical to the first one and still correct.
@@ -310,15 +280,19 @@ def result_fields(key: bytes, edit: AtomicOperation, result: OperationResult) ->
     if (record := result.returned_value) is not None:
         found = {"version": version_text(record.version), "content_type": record.content_type}
         found |= value_fields(record.value or b"") | _expiry_field(record.expires_at_ms)
-    match edit.action:
-        case GetAction():
+    match kind := spec_of_action(action).result:
+        case "value":
             return fields | (found or {"version": None})
-        case SetAction(returns_old=True):
+        case "old value":
             fields["old"] = found
-        case AddAction() if found is not None:
-            fields["value"] = Raw(found["value"])
-        case AppendAction():
+        case "number":
+            fields["value"] = found and Raw(found["value"])
+        case "size":
             fields["size"] = result.size
+        case "version" | "expiry":
+            pass
+        case _:
+            assert_never(kind)
     return fields | _expiry_field(result.expires_at_ms)
 
 

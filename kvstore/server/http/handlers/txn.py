@@ -5,19 +5,23 @@ This module parses and authorises the request. The transaction protocol is in cl
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec import UNSET
 
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE, VALUE_BYTES_CEILING
 from kvstore.api.operation_json import TxnBody, TxnComparison, TxnOperation
+from kvstore.api.operations import OPERATIONS, Operands, OperationSpec
 from kvstore.api.size_limits import bytes_sent, check_sent
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
+from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions.outcomes import TxnCompleted
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.permissions import Permission
+from kvstore.server.http.access.authorization import permissions_of
 from kvstore.server.http.handlers.atomic_operations import (
     JsonObject,
     result_fields,
@@ -37,20 +41,15 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 
-_VALUE_FIELDS = ("value", "value_base64", "content_type", "ttl")
-_ALLOWED_FIELDS = {
-    "get": (),
-    "delete": (),
-    "put": (*_VALUE_FIELDS, "keep_ttl"),
-    "getset": (*_VALUE_FIELDS, "keep_ttl"),
-    "append": _VALUE_FIELDS,
-    "touch": ("ttl",),
-    "incr": ("by", "min", "max", "ttl"),
-}
-"""The optional JSON fields of each type of operation, besides `if_match`, `create` and `fence`."""
-_FORBIDDEN_FIELDS = {
-    op: tuple(sorted(set().union(*_ALLOWED_FIELDS.values()) - set(own))) for op, own in _ALLOWED_FIELDS.items()
-}
+
+def _own_fields(spec: OperationSpec[Any]) -> set[str]:
+    """Return the JSON fields of an operation, besides `op`, `key`, `if_match`, `create` and `fence`."""
+    return {*(("value", "value_base64", "content_type") if spec.has_value else ()), *spec.integers, *spec.options}
+
+
+_ALL_FIELDS = set().union(*map(_own_fields, OPERATIONS.values()))
+_FORBIDDEN_FIELDS = {op: tuple(sorted(_ALL_FIELDS - _own_fields(spec))) for op, spec in OPERATIONS.items()}
+_PERMISSIONS = {"compare": (Permission.READ,)} | {op: permissions_of(spec) for op, spec in OPERATIONS.items()}
 
 
 def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> AtomicOperation:
@@ -69,34 +68,21 @@ def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> Atomic
 
 
 def _parse_operation(operation: TxnOperation, value_bytes_max: int) -> AtomicOperation:
-    reject_fields(operation, _FORBIDDEN_FIELDS[operation.op])
-    ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl, may_be_never=operation.op == "touch")
-    action = _parse_action(operation, value_bytes_max)
+    spec = OPERATIONS[operation.op]
+    reject_fields(operation, _FORBIDDEN_FIELDS[spec.name])
+    if spec.required and getattr(operation, spec.required) is UNSET:
+        hint = ", either a duration such as 30s or the word never" if spec.required == "ttl" else ""
+        raise invalid_parameter(spec.required, f"{spec.noun} operation requires a {spec.required}{hint}")
+    ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl, may_be_never=spec.required == "ttl")
+    value, content_type = b"", ""
+    if spec.has_value:
+        value = parse_value(operation.value, operation.value_base64, value_bytes_max)
+        content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
+    integers = {name: number for name in spec.integers if (number := getattr(operation, name)) is not UNSET}
+    action = validation.action(
+        spec, Operands(value, content_type, operation.keep_ttl is True, integers, value_bytes_max)
+    )
     return AtomicOperation(action, parse_condition(operation), None, parse_fence_field(operation, Level.STRONG), ttl_ms)
-
-
-def _parse_action(
-    operation: TxnOperation, value_bytes_max: int
-) -> GetAction | SetAction | AddAction | AppendAction | TouchAction:
-    match operation.op:
-        case "get":
-            return GetAction()
-        case "delete":
-            return SetAction(None)
-        case "touch" if operation.ttl is UNSET:
-            raise invalid_parameter(
-                "ttl", "a touch operation requires a ttl, either a duration such as 30s or the word never"
-            )
-        case "touch":
-            return TouchAction()
-        case "incr":
-            least, most = (None if limit is UNSET else limit for limit in (operation.min, operation.max))
-            return validation.addition(1 if operation.by is UNSET else operation.by, least, most)
-    value = parse_value(operation.value, operation.value_base64, value_bytes_max)
-    content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
-    if operation.op == "append":
-        return AppendAction(value, content_type, value_bytes_max)
-    return SetAction(value, content_type, operation.keep_ttl is True, returns_old=operation.op == "getset")
 
 
 async def post_txn(context: RequestContext) -> Response:
@@ -119,7 +105,9 @@ async def look_up_txn(context: RequestContext) -> Replay:
 def _response(context: RequestContext, edits: Edits, locations: list[JsonObject], completed: TxnCompleted) -> Response:
     results = results_of(context, edits, completed, locations)
     reported = [
-        result_fields(*pair, result) for pair, result in zip(edits, results, strict=True) if pair[1].action is not None
+        result_fields(key, edit.action, result)
+        for (key, edit), result in zip(edits, results, strict=True)
+        if edit.action is not None
     ]
     return json_response({"results": reported}, headers=success_headers(context, completed))
 
@@ -142,13 +130,12 @@ async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple
     check_sent(bytes_sent(edit for _, edit in edits))
     names = ["compare"] * len(txn.compare) + [operation.op for operation in txn.operations]
     context.audit_entries = [
-        {"method": name.upper(), "right": _required_permissions(name)[0], "key": element.key}
+        {"method": name.upper(), "right": next(iter(_PERMISSIONS[name]), None), "key": element.key}
         for name, element in zip(names, elements, strict=True)
     ]
     if (access := context.service.access) is not None:
         for name, (key, edit) in zip(names, edits, strict=True):
-            for right in _required_permissions(name):
-                access.require(context.caller, right, key, edit.fence)
+            access.require_all(context.caller, _PERMISSIONS[name], key, edit.fence)
     return edits, locations
 
 
@@ -166,9 +153,3 @@ def _parse_element(
         return key, _parse_operation(element, value_bytes_max)
     except KvstoreError as error:
         raise Problem(error.code, error.detail, **error.fields, **location) from None
-
-
-def _required_permissions(op: str) -> tuple[Permission, ...]:
-    if op in ("compare", "get"):
-        return (Permission.READ,)
-    return (Permission.WRITE, Permission.READ) if op in ("incr", "getset") else (Permission.WRITE,)

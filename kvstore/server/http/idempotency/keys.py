@@ -9,7 +9,8 @@ from msgspec import msgpack
 
 from kvstore.api import request_ids
 from kvstore.api.idempotency.fingerprints import Fingerprints
-from kvstore.api.paths import GENERATED_KEY_PREFIX, GETSET
+from kvstore.api.operations import GETSET
+from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
@@ -41,7 +42,7 @@ def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO
     is_unique = context.params.idempotency == "auto" or key.startswith(GENERATED_KEY_PREFIX)
     # Use the token's secret, not its name, so that a node with authentication still off computes the same key.
     secret = secret_from_authorization(context.request.headers.get("Authorization", ""))
-    if context.request.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
+    if context.request.raw_path.startswith(GETSET.path) and request_ids.parse(key, 0) is not None:
         secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
     name = msgpack.encode((key, secret))
     return TxnIdempotencyKey(name, fingerprints.legacy, is_unique, fingerprints.versioned)

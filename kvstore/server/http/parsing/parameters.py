@@ -8,7 +8,7 @@ its results. A query is form-encoded, so `+` means a space there, unlike in a pa
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from math import inf
 from typing import Any
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.api import validation
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.operations import ATOMIC, NEVER, OperationSpec
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
@@ -55,8 +56,6 @@ TIMEOUT_S_MAX = 60.0
 """The longest timeout of a request. A client that needs longer should retry, as a waiting request holds a connection.
 """
 LIST_LIMIT = 100
-NEVER = "never"
-"""The `ttl` value that makes POST /v1/touch remove a key's TTL."""
 CACHED_QUERIES_MAX = 1_024
 """How many parsed queries each route caches. A few distinct queries make up nearly all traffic."""
 
@@ -93,9 +92,8 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     """A read responds 304 unless the key's version is newer than this version. 0 means no such condition."""
     keep_ttl: bool = False
     idempotency: str = ""
-    by: int = 1
-    min: int | None = None
-    max: int | None = None
+    integers: tuple[tuple[str, int], ...] = ()
+    """The integer fields of an atomic operation, such as the `by` of an increment."""
     all: bool = False
     saved: bool = False
     heartbeat: bool = False
@@ -111,7 +109,14 @@ class QueryParser:
     """Parses and validates the query string of one route, and caches the results."""
 
     def __init__(
-        self, description: str, names: tuple[str, ...], default_level: Level, *, required: str = "", **defaults: Any
+        self,
+        description: str,
+        names: tuple[str, ...],
+        default_level: Level,
+        *,
+        required: str = "",
+        integers: Collection[str] = (),
+        **defaults: Any,
     ) -> None:
         """Create the parser of a route.
 
@@ -120,11 +125,13 @@ class QueryParser:
             names: The parameters that the route accepts.
             default_level: The consistency level if the query has none.
             required: The name of a parameter that must be present, if there is one.
+            integers: The parameters that are integer fields of an atomic operation.
             **defaults: Default values of QueryParams fields that differ for this route.
         """
         self._description = description
         self._names = names
         self._required = required
+        self._integers = integers
         self._default_level = default_level
         self._defaults = defaults
         self.has_level = "consistency" in names
@@ -164,7 +171,11 @@ class QueryParser:
             raise invalid_parameter(self._required, f"{self._description} requires this parameter")
         if self._required == "ttl" and fields["ttl"] == NEVER:
             del fields["ttl"]
-        values = {name: _PARSERS[name](text) for name, text in fields.items()}
+        values: dict[str, Any] = {
+            name: _integer(name, text) if name in self._integers else _PARSERS[name](text)
+            for name, text in fields.items()
+        }
+        values["integers"] = tuple((name, values.pop(name)) for name in self._integers if name in values)
         level = values.pop("consistency", self._default_level)
         reads, writes = (validation.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
@@ -182,10 +193,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "read": QueryParser("a read", ("consistency", "r", "timeout", "at-least", "newer-than"), level),
         "put": QueryParser("a put", (*write, "ttl", "keep-ttl", "at-least"), level),
         "delete": QueryParser("a delete", (*write, "at-least"), level),
-        "incr": QueryParser("an increment", (*write, "by", "min", "max", "ttl"), Level.STRONG),
-        "append": QueryParser("an append", (*write, "ttl"), Level.STRONG),
-        "touch": QueryParser("a touch", (*write, "ttl"), Level.STRONG, required="ttl"),
-        "getset": QueryParser("a getset", (*write, "ttl", "keep-ttl"), Level.STRONG),
+        **{spec.name: _atomic_parser(spec, write) for spec in ATOMIC},
         "txn": QueryParser("a transaction", write, Level.STRONG),
         "count": QueryParser("a count", (*page, "consistency", "r", "timeout"), level, limit=0),
         "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
@@ -208,6 +216,11 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "token": QueryParser("a token", ("timeout",), level),
         "none": QueryParser("this route", (), level),
     }
+
+
+def _atomic_parser(spec: OperationSpec[Any], common: tuple[str, ...]) -> QueryParser:
+    names = (*common, *spec.integers, *(name.replace("_", "-") for name in spec.options))
+    return QueryParser(spec.noun, names, Level.STRONG, required=spec.required, integers=spec.integers)
 
 
 def _split(query: str) -> dict[str, str]:
@@ -299,7 +312,6 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
         name: partial(_boolean, name)
         for name in ("values", "reverse", "versions", "different", "details", "keep-ttl", "all", "saved", "heartbeat")
     },
-    **{name: partial(_integer, name) for name in ("by", "min", "max")},
     **{name: partial(_version, name) for name in ("at-least", "newer-than")},
     "idempotency": _idempotency,
     "partition": partial(_non_negative_integer, "partition"),

@@ -19,8 +19,8 @@ from kvstore.cluster.protocol.messages.replication import (
     PrepareMany,
     ReadRecord,
 )
-from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
-from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REQUEST_LOG_PROTOCOL
+from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 from tests.integration.cluster.replica_helpers import ballot_above_all
@@ -80,6 +80,17 @@ async def test_transaction_responds_after_the_unlock_while_an_older_node_runs() 
     cluster.nodes[0].peer_health.protocols[2] = REQUEST_LOG_PROTOCOL
     assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert all(cluster.values_on_disk(key).count(b"new") >= 2 for key in keys)
+
+
+async def test_operation_is_rejected_until_all_members_have_its_protocol() -> None:
+    cluster, (key, _) = await with_two_keys()
+    node = cluster.nodes[0]
+    request = TransactionRequest([(key, AtomicOperation(SetAction(b"new")))], 3, 5.0, protocol=LATEST_PROTOCOL)
+    node.peer_health.protocols[2] = LATEST_PROTOCOL - 1
+    assert isinstance(await node.transactions.execute(request), NotYetSupported)
+    assert cluster.values_on_disk(key) == [b"old"] * 3
+    node.peer_health.protocols[2] = LATEST_PROTOCOL
+    assert isinstance(await node.transactions.execute(request), TxnCompleted)
 
 
 @pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1)])

@@ -1,7 +1,8 @@
 """Builds the OpenAPI 3.1 document that a node serves at /openapi.json.
 
 The document combines the template openapi.json, the generated request body schemas, the routes that the node serves,
-and the limits of the node and its cluster.
+and the limits of the node and its cluster. For an atomic operation, the template has only the texts, and the rest comes
+from the table in kvstore/api/operations.py.
 
 Reusable fragments are defined under `parts` in the template, or by _computed_parts(). An object with `"use": NAME`, in
 the template or in a generated schema, is replaced by the fragment of that name. The object's other fields override
@@ -15,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.api.operations import ATOMIC, NEVER, OperationSpec
 from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.server.http.handlers.reference.body_schemas import request_body_schemas
 from kvstore.server.http.responses.problems import CODES, OPENAPI_JSON
@@ -31,6 +33,9 @@ def build_document(served: MethodsByPath, value_bytes_max: int, n: int, partitio
     parts = template.pop("parts") | _computed_parts(value_bytes_max, n, partitions)
     template["info"]["version"] = VERSION
     template["components"]["schemas"] |= request_body_schemas()
+    for spec in ATOMIC:
+        path = spec.path + "{key}"
+        template["paths"][path] = _atomic_path_item(spec, template["paths"][path]["post"])
     template["paths"] = {
         path: _path_item(item, served[path]) for path, item in template["paths"].items() if path in served
     }
@@ -42,6 +47,29 @@ def documented_routes() -> MethodsByPath:
     """Return all routes in the OpenAPI template, so that the API reference can be built without a running node."""
     paths = msgspec.json.decode(OPENAPI_JSON)["paths"]
     return {path: [name.upper() for name in item if name != "parameters"] for path, item in paths.items()}
+
+
+def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject:
+    """Return the template of an atomic operation's path. `texts["parameters"]` describes each parameter by name."""
+
+    def parameter(name: str) -> JsonObject:
+        if name == "keep_ttl":
+            return {"use": "keep ttl"}
+        is_required = name == spec.required
+        schema: JsonObject = {"type": "integer"} if name in spec.integers else {"use": "time to live"}
+        if is_required and name == "ttl":
+            schema = {"anyOf": [schema, {"const": NEVER}]}
+        description = texts["parameters"][name]
+        return {"name": name, "in": "query", "required": is_required, "schema": schema, "description": description}
+
+    common = ({"use": name} for name in ("strong", "w", "timeout", "idempotency key", "idempotency"))
+    post = {"tags": ["Atomic operations and transactions"], "summary": texts["summary"]}
+    post["description"] = texts["description"]
+    post["parameters"] = [*map(parameter, (*spec.integers, *spec.options)), *common]
+    if spec.has_value:
+        post["requestBody"] = {"content": {"*/*": {"schema": {"use": "value"}}}}
+    post |= {"responses": {"200": {"use": "edited"}}, "x-example": texts["x-example"]}
+    return {"parameters": [{"use": "rest of path", "name": "key"}], "post": post}
 
 
 def _path_item(template: JsonObject, methods: Collection[str]) -> JsonObject:

@@ -13,7 +13,8 @@ import pytest
 
 from kvstore.server.auth import failed_attempts
 from kvstore.server.auth.tokens import new_secret
-from kvstore.server.http import server
+from kvstore.server.http import routes, server
+from kvstore.server.http.handlers import txn
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import in_flight, metric, wait_until
 from tests.integration.kvstore.server.http.raw_http import read_response, send
@@ -347,3 +348,16 @@ async def test_breaking_a_lock_needs_admin_for_its_name_and_is_audited(secured_n
     line = json.loads(root_file.with_name("audit").read_text().splitlines()[-1])
     assert (line["token"], line["right"], line["name"]) == ("operator", "admin", "jobs/a")
     assert line["broken"] == [{"owner": "w", "fence": lease.json["fence"]}]
+
+
+async def test_operation_that_declares_no_permissions_is_denied(
+    start_node: StartNode, root_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(routes, "permissions_of", lambda spec: ())
+    monkeypatch.setitem(txn._PERMISSIONS, "incr", ())
+    node = await start_node(root_token_file=root_file)
+    headers = bearer(await create_token(node, "read", "write"))
+    alone = await node.request("POST", "/v1/incr/a", headers=headers)
+    in_txn = await node.request("POST", "/v1/txn", json={"operations": [{"op": "incr", "key": "a"}]}, headers=headers)
+    assert (alone.status, in_txn.status) == (403, 403)
+    assert (await node.request("GET", "/v1/count", headers=headers)).json["count"] == 0
