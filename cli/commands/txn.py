@@ -155,7 +155,8 @@ def _parse_field(name: str, value: Any) -> object:
             return parse_ttl(value)
         case "fence":
             return parse_fence(unquote(value), {})
-    return value
+        case _:
+            return value
 
 
 def _result_row(step: TxnStep, result: Any) -> dict[str, Any]:

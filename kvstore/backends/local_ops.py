@@ -308,4 +308,5 @@ def unpack_result(stored: Any) -> object:
             return ERROR_CLASS_BY_CODE.get(code, NotApplied)(detail, code=code, **fields)
         case dict():
             return msgspec.convert(stored, values.Value if "value" in stored else values.Written)
-    return stored
+        case _:
+            return stored

@@ -79,6 +79,8 @@ def decode_response(body: bytes | bytearray) -> Any:
                 return result
             case {"message": str(message)} | {"error": {"message": str(message)}}:
                 raise _error(message)
+            case _:
+                pass
     raise _error(body[:200].decode(errors="replace").strip())
 
 

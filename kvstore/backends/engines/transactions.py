@@ -43,14 +43,16 @@ def is_blind(edit: AtomicOperation) -> bool:
     match edit:
         case AtomicOperation(SetAction(keeps_ttl=False, returns_old=False), fence=None):
             return edit.condition == ALWAYS
-    return False
+        case _:
+            return False
 
 
 def _creates(edit: AtomicOperation) -> bool:
     match edit:
         case AtomicOperation(SetAction(value=bytes()), fence=None):
             return edit.condition.kind == ConditionKind.IF_ABSENT
-    return False
+        case _:
+            return False
 
 
 class OptimisticTransaction:
