@@ -55,7 +55,7 @@ compat: $(VENV)/.develops
 	@$(BIN)/python -m pytest -rs --timeout=900 $(COMPAT_TESTS)/test_*.py $(COMPAT_TESTS)/slow_*.py
 	@$(BIN)/python -m tests.e2e.consul.differential --steps $(COMPAT_STEPS) --store cluster
 
-# Installs only Consul, OpenTofu and Traefik, which the short tests of `make test` run.
+# Installs only Consul, OpenTofu and Traefik, which the short tests of `make test-all` run.
 compat-quick-programs:
 	@$(COMPAT_TESTS)/install.sh quick
 

@@ -294,6 +294,7 @@ def test_properties_are_decoded_and_surprising_lines_cause_warnings(tmp_path: Pa
     assert [message.split(":")[0] for message in warnings] == ["line 6 and 1 more", "line 9", "line 11"]
 
 
+@pytest.mark.extended
 def test_properties_are_read_as_java_reads_them(tmp_path: Path) -> None:
     require_program("javac")
     found = read(tmp_path / "a.properties", PROPERTIES)
