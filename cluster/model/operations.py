@@ -26,7 +26,8 @@ LOGGED_VALUE_BYTES_MAX = 256
 """The largest previous value, including its content type, that a getset with an idempotency key can return. The result
 is stored with the key so that a retry can replay it, and is sent with every later write of the key.
 """
-_INTEGER = re.compile(rb"\s{0,8}[-+]?[0-9]{1,%d}\s{0,8}" % DIGITS_MAX)
+_INTEGER = rb"\s{0,8}[-+]?[0-9]{1,%d}\s{0,8}" % DIGITS_MAX
+"""The pattern of a counter. It is compiled on first use, because every command imports this module."""
 _ABSENT = Record(NONE, NONE, False, None)
 
 
@@ -269,11 +270,13 @@ def _apply_action(operation: AtomicOperation, record: Record, version: int) -> R
 
 
 def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
-    if record.value is not None and not _INTEGER.fullmatch(record.value):
+    if record.value is not None and not re.fullmatch(_INTEGER, record.value):
         return InvalidValue("not-a-number", record.version)
     number = int(record.value or 0)
     total = number + int(add.by)
-    if int(add.minimum or total) <= total <= int(add.maximum or total) and _INTEGER.fullmatch(text := b"%d" % total):
+    if int(add.minimum or total) <= total <= int(add.maximum or total) and re.fullmatch(
+        _INTEGER, text := b"%d" % total
+    ):
         return text
     return InvalidValue("out-of-range", _version(record), str(number))
 

@@ -31,7 +31,7 @@ _NAME_REST = _NAME_FIRST | frozenset(".-")
 _HOST = _NAME_REST | frozenset("_")
 
 _ENDPOINT_SEPARATOR = re.compile(r"[,\s]+|;(?=[\"']?https?://)", re.IGNORECASE)
-_IPV6_START = re.compile(r"\[[^][\s,;/]*:[^][\s,;/]*:[^][\s,;/]*]")
+_IPV6_START = r"\[[^][\s,;/]*:[^][\s,;/]*:[^][\s,;/]*]"
 _OWN_SCHEME = re.compile(r"kvstore(s|\+[a-z][a-z+]*)?://|kvstore\+(?=file:)", re.IGNORECASE)
 _PATH = re.compile(r"(/(?!/)|~|\.\.?[/\\]|\\|[a-z]:[/\\](?!/))[^@?#]*|[^:@?#,;]+[/\\][^:@?#,;/]+", re.IGNORECASE)
 _QUOTES_AND_BOM = "\"'\ufeff"
@@ -168,7 +168,7 @@ def _respelled(address: str | os.PathLike[str]) -> str:
     if not isinstance(address, str):
         return address  # parse_endpoints() reports the wrong type.
     text = address.strip(_PADDING)
-    if text.startswith("[") and text.endswith("]") and not _IPV6_START.match(text):
+    if text.startswith("[") and text.endswith("]") and not re.match(_IPV6_START, text):
         return _respelled(text[1:-1])
     if not (scheme := _OWN_SCHEME.match(text)):
         return address

@@ -24,7 +24,6 @@ class Identity(NamedTuple):
     epoch: int
 
     def header_line(self) -> str:
-        """Return this identity as a line of an HTTP response."""
         return f"{IDENTITY}: {self.cluster_id} {self.incarnation} {self.epoch}\r\n"
 
     @classmethod

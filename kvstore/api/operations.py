@@ -192,7 +192,7 @@ def spec_of(step: values.TxnStep) -> OperationSpec[Any]:
 
 def spec_of_action(action: model.Action) -> OperationSpec[Any]:
     """Return the row of the operation that builds this action."""
-    if type(action) is model.SetAction:
+    if type(action) is model.SetAction:  # Three operations share this action.
         return DELETE if action.value is None else GETSET if action.returns_old else PUT
     return _BY_ACTION[type(action)]
 

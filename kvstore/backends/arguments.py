@@ -39,7 +39,7 @@ IDEMPOTENCY_KEY_CHARACTERS_MAX = 255
 """The maximum length of an idempotency key, which is also what a node accepts."""
 SECONDS_MAX = 999_999_999.0
 """The maximum of any duration argument: about 31 years, the most that a node can parse. Longer ones are capped."""
-_FIELD_NAMES = re.compile(":[^:]*:")
+_FIELD_NAMES = ":[^:]*:"
 """Matches the names of fields in the format string of a structured buffer."""
 
 
@@ -54,7 +54,7 @@ def to_bytes(value: object) -> bytes:
     with suppress(TypeError):
         view = memoryview(value)  # type: ignore[arg-type]
         is_number = not view.ndim and hasattr(value, "__float__")  # a numpy scalar is a buffer, too
-        if not is_number and "O" not in _FIELD_NAMES.sub("", view.format):  # "O" stands for references to objects
+        if not is_number and "O" not in re.sub(_FIELD_NAMES, "", view.format):  # "O" stands for references to objects
             return bytes(view)
     raise TypeError(
         f"A value must be bytes or str, not {type(value).__name__}. Convert it first, for example with str(number) or "
@@ -296,11 +296,12 @@ def normalize_operation(operation: S) -> S:
 
     `create=True` is replaced by the equivalent `if_match=None`.
     """
-    kind = type(operation)
-    if not issubclass(kind, TxnStep):
-        *others, last = (step.__name__ for step in get_args(TxnStep))
-        raise TypeError(f"An operation must be a {', '.join(others)} or {last}, not {kind.__name__}.")
-    defaults = _DEFAULTS.get(kind) or _DEFAULTS[spec_of(operation).step]
+    defaults = _DEFAULTS.get(kind := type(operation))
+    if defaults is None:
+        if not issubclass(kind, TxnStep):
+            *others, last = (step.__name__ for step in get_args(TxnStep))
+            raise TypeError(f"An operation must be a {', '.join(others)} or {last}, not {kind.__name__}.")
+        defaults = _DEFAULTS[spec_of(operation).step]
     fields = asdict(operation)
     for name, argument in fields.items():
         if argument is not defaults.get(name, NODEFAULT):

@@ -120,12 +120,12 @@ def _to_action(step: values.TxnStep) -> edits.Action:
     fields: Any = step  # The table says which fields the operation has.
     value, content_type = b"", ""
     if spec.has_value:
-        value = to_bytes(fields.value)
+        value = fields.value if type(fields.value) is bytes else to_bytes(fields.value)
         content_type = validation.content_type(fields.content_type or limits.DEFAULT_CONTENT_TYPE)
         validation.value_size(len(value), limits.VALUE_BYTES_MAX)
-    keep_ttl = "keep_ttl" in spec.options and fields.keep_ttl
     integers = integers_of(step, spec.integers) if spec.integers else {}
-    return validation.action(spec, Operands(value, content_type, keep_ttl, integers, limits.VALUE_BYTES_MAX))
+    given = Operands(value, content_type, getattr(step, "keep_ttl", False), integers, limits.VALUE_BYTES_MAX)
+    return validation.action(spec, given) if integers else spec.build(given)
 
 
 def parse_condition(if_match: object) -> Condition:
@@ -264,18 +264,17 @@ def _to_result(
     key: str, action: edits.Action, edited: edits.OperationResult, view: ReadView
 ) -> values.Value | values.Written | int | None:
     receipt = view.receipt
-    found = edited.returned_value or _ABSENT
     match result := spec_of_action(action).result:
         case "version" | "size":
             level = receipt.level or str(Level.STRONG)
             return values.Written(key, version_text(edited.version), level, receipt.acks or 1, receipt.n or 1, receipt)
         case "value" | "old value":
-            if found.value is None:
+            if (found := edited.returned_value) is None or found.value is None:
                 return None
             left_s = expires_in_s(found, view.now_ms)
             return values.Value(key, found.value, version_text(found.version), found.content_type, left_s, receipt)
         case "number":
-            return int(found.value or 0)
+            return int((edited.returned_value or _ABSENT).value or 0)
         case "expiry":
             return True
     assert_never(result)

@@ -30,7 +30,6 @@ QUEUE_POLL_S = 0.002
 QUEUE_POLL_S_PER_REQUEST = 0.0001
 """The pause grows by this much for each request that must end first, which is less than the fastest request takes."""
 GET_JSON_TIMEOUT_S = 5.0
-"""The default timeout of Nodes.get_json()."""
 
 
 class Nodes(NodePool):

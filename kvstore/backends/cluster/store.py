@@ -25,7 +25,6 @@ from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_o
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
-from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
@@ -334,6 +333,8 @@ class HttpStore:
 
     async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
         """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any."""
+        from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes  # noqa: PLC0415 - for a fast CLI start
+
         body = orjson.dumps({"fences": fences})
         request = Request("POST", _path("break-lock", name), {}, JSON, body, may_repeat=True)
         reply = await send_skipping_older_nodes(

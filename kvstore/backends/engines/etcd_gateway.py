@@ -95,7 +95,6 @@ def _error(message: str) -> errors.KvstoreError:
 
 
 def response_revision(response: Any) -> int:
-    """Return the revision in the header of an etcd response."""
     return int(response["header"].get("revision", 0))
 
 

@@ -104,7 +104,6 @@ class LeaseRenewer:
         self._since_s = max(self._since_s, sent_s)
 
     def start(self) -> None:
-        """Start the background task that renews the lease."""
         work = self._renew_until_lost()
         self._task = asyncio.get_running_loop().create_task(work, name=f"lease of {self.lease.name}")
 

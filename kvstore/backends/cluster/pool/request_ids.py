@@ -7,7 +7,6 @@ the cluster's clock, so this module also tracks the clock of each node. kvstore/
 from __future__ import annotations
 
 import os
-import secrets
 from collections.abc import Mapping
 
 from msgspec import Struct
@@ -38,7 +37,7 @@ class RequestIdSeries:
     """A random client id and a counter, which together give each write a unique id for deduplicating retries."""
 
     def __init__(self) -> None:
-        self.client = secrets.randbits(60)
+        self.client = int.from_bytes(os.urandom(8)) >> 4  # 60 random bits
         self.pid = os.getpid()
         """The only process that may use the series. A forked child would repeat the ids of its parent."""
         self.next_number = 0

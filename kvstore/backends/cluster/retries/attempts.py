@@ -15,7 +15,7 @@ If a node cannot accept an idempotency key that the client generated, the write 
 from __future__ import annotations
 
 import logging
-import secrets
+import os
 from collections.abc import Sequence
 from typing import Any
 
@@ -160,7 +160,7 @@ class RequestAttempts:
 
     def _new_token(self) -> str:
         """Return the lock token for the next attempt, or "" if the request acquires no lock."""
-        return "" if self._request.lock_tokens is None else secrets.token_hex(24)
+        return "" if self._request.lock_tokens is None else os.urandom(24).hex()
 
     def _may_write_at_once(self, endpoint: str) -> bool:
         """Return True if a write can be sent to this endpoint without first checking that the node is alive."""

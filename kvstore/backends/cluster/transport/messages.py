@@ -24,7 +24,6 @@ class NodeResponse(msgspec.Struct, frozen=True):
     """The response headers. Their names are case-insensitive."""
     body: bytes
     endpoint: str
-    """The endpoint that sent the response."""
 
     def json(self) -> Any:
         """Decode the body as JSON. Raise ValueError if the body is not valid JSON."""

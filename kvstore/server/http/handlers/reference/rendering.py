@@ -33,7 +33,6 @@ CONTENT_SECURITY_POLICY = (
 
 
 def markdown_page(document: JsonObject) -> str:
-    """Return the HTTP reference as a Markdown page."""
     blocks = [Heading(1, "HTTP reference"), *reference_blocks(document)]
     return "\n\n".join(map(_markdown, blocks)) + "\n"
 
