@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,32 +11,22 @@ from functools import partial
 from itertools import count
 
 import kvstore
-from kvstore.server.http.server import NOTICE_S
 from kvstore.values import Consistency
 from tests.support.cluster_harness import ClusterHarness, WaitTimeout, wait_until
-from tests.support.http_client import Client, HttpResponse, NoResponse
-from tests.support.stalls import StallMonitor
+from tests.support.http_client import Client, NoResponse
 
 LEVELS: tuple[Consistency, ...] = ("strong", "weak", "eventual")
 HOT_KEYS = 6
 """The number of keys that are written repeatedly. Six are enough for each of three nodes to be the primary of some."""
-PAUSE_S = 0.01
-"""The pause between two steps of a worker, which leaves processor time for other tests."""
+READINESS_INTERVAL_S = 0.01
+"""The pause between two readiness checks of a node that is not ready."""
 TIMEOUT_S = 30.0
-STALL_CODES = frozenset({"outcome-unknown", "quorum-unavailable", "overloaded"})
-"""The errors of a node that has given up on a stalled peer, competed with it as primary, or built up a backlog."""
 
 Step = Callable[[int], object]
 
 
 class RequestFailed(Exception):
     """A plain HTTP request got an error response."""
-
-    def __init__(self, key: str, response: HttpResponse, sent_s: float) -> None:
-        super().__init__(f"{key}: {response}")
-        self.code = response.code
-        self.sent_s = sent_s
-        self.received_s = time.monotonic()
 
 
 class SteadyLoad:
@@ -46,20 +35,18 @@ class SteadyLoad:
     def __init__(self, cluster: ClusterHarness, lease_s: float = 60.0) -> None:
         self._cluster = cluster
         self._lease_s = lease_s
-        self._lock_prefix = "lock"
         self._numbers = count()
         self._steps: Counter[str] = Counter()
         self._stopped = threading.Event()
         self._written: dict[str, bytes] = {}
         self._counted: list[int] = []
-        self._stalls = StallMonitor(lambda: map(cluster.pid, cluster.names))
         self.errors: list[tuple[str, Exception]] = []
         """The errors so far, each with the name of the worker that got it."""
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Run the workers for the duration of the `with` block."""
-        with kvstore.connect(self._cluster.endpoints, timeout=TIMEOUT_S) as client, contextlib.ExitStack() as opened:
+        with kvstore.connect(self._cluster.endpoints) as client, contextlib.ExitStack() as opened:
             workers: dict[str, Step] = {level: partial(self._write_new, client, level) for level in LEVELS}
             for suffix in "ab":
                 workers[f"hot {suffix}"] = partial(self._write_hot, client)
@@ -69,7 +56,7 @@ class SteadyLoad:
                 plain = opened.enter_context(contextlib.closing(Client(self._cluster.http_address(name))))
                 workers[f"plain {name}"] = partial(self._send_plain_http, plain)
             self._steps = Counter(dict.fromkeys(workers, 0))
-            with self._stalls.running(), ThreadPoolExecutor(len(workers)) as pool:
+            with ThreadPoolExecutor(len(workers)) as pool:
                 running = [pool.submit(self._run, *worker) for worker in workers.items()]
                 try:
                     self.wait_for_steps()
@@ -92,21 +79,6 @@ class SteadyLoad:
         except WaitTimeout as error:
             raise WaitTimeout(f"{error}. Lagging: {lagging()}. Errors: {self.errors}") from None
 
-    def assert_no_errors(self) -> None:
-        """Assert that no request failed, except plain HTTP requests that needed a node which the machine had stalled.
-
-        The Python client retries such requests, so its errors are not excused here.
-        """
-        errors = [f"{worker}: {error!r}" for worker, error in self.errors if not self._is_due_to_stall(error)]
-        assert not errors, "\n".join(errors)
-
-    def _is_due_to_stall(self, error: Exception) -> bool:
-        return (
-            isinstance(error, RequestFailed)
-            and error.code in STALL_CODES
-            and self._stalls.affected(error.sent_s, error.received_s)
-        )
-
     def assert_nothing_is_lost(self) -> None:
         """Assert that every acknowledged write is readable, and that no increment was applied twice."""
         with kvstore.connect(self._cluster.endpoints, timeout=TIMEOUT_S) as client:
@@ -121,7 +93,7 @@ class SteadyLoad:
         assert len(self._counted) <= total <= len(self._counted) + unknown
 
     def _run(self, worker: str, step: Step) -> None:
-        while not self._stopped.wait(PAUSE_S):
+        while not self._stopped.is_set():
             try:
                 step(next(self._numbers))
             except (kvstore.KvstoreError, NoResponse, RequestFailed) as error:
@@ -144,33 +116,19 @@ class SteadyLoad:
         self._counted.append(number)
 
     def _lock(self, client: kvstore.Client, number: int) -> None:
-        began_s = time.monotonic()
-        try:
-            with client.lock(f"{self._lock_prefix}/{number % HOT_KEYS}", ttl=self._lease_s, wait=TIMEOUT_S):
-                pass
-        except kvstore.LockHeld:
-            if not self._stalls.affected(began_s, time.monotonic()):
-                raise
-            # After a stall, an abandoned request can hold a lock until its lease expires, so continue with other locks.
-            self._lock_prefix = f"lock-{number}"
+        with client.lock(f"lock/{number % HOT_KEYS}", ttl=self._lease_s, wait=TIMEOUT_S):
+            pass
 
     def _send_plain_http(self, client: Client, number: int) -> None:
         for level in LEVELS:
             key = f"hot/{level}/{number % HOT_KEYS}"
             for send in (partial(client.put, key, b"plain"), partial(client.get, key)):
-                checked_s = time.monotonic()
                 if not _is_ready(client):
+                    self._stopped.wait(READINESS_INTERVAL_S)
                     return
-                try:
-                    response = send(consistency=level, timeout=f"{TIMEOUT_S:g}s")
-                except NoResponse:
-                    if _is_outdated(checked_s):
-                        return
-                    raise
-                if response.status == 503 and "kv-stopping" in response.headers and _is_outdated(checked_s):
-                    return
+                response = send(consistency=level)
                 if response.status not in {200, 404}:
-                    raise RequestFailed(key, response, checked_s)
+                    raise RequestFailed(f"{key}: {response}")
 
 
 def _read_all_replicas(client: kvstore.Client, keys: list[str]) -> list[object]:
@@ -183,11 +141,6 @@ def _read_all_replicas(client: kvstore.Client, keys: list[str]) -> list[object]:
 
     wait_until(is_complete, "all replicas to respond")
     return [getattr(result, "value", result) for result in found]
-
-
-def _is_outdated(checked_s: float) -> bool:
-    """Return True if the node's whole notice period may have passed since a readiness check began at this time."""
-    return time.monotonic() - checked_s > NOTICE_S
 
 
 def _is_ready(client: Client) -> bool:

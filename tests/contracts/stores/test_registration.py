@@ -60,11 +60,11 @@ async def test_closing_the_client_leaves_the_key_to_expire(client: AsyncClient, 
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])
+@pytest.mark.alone
 async def test_interrupted_start_leaves_no_key(
     client: AsyncClient, key: str, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool
 ) -> None:
     """The first write is on its way when the registration is cancelled or closed, and is applied afterwards."""
-    monkeypatch.setattr(registration, "CANCEL_CLEANUP_S", 60)
     write = client._store.write
     sent: asyncio.Future[asyncio.Task] = asyncio.get_running_loop().create_future()
     arrives = asyncio.Event()

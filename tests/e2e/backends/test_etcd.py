@@ -44,14 +44,6 @@ def db(etcd: EtcdCluster) -> Iterator[Client]:
         yield client
 
 
-@pytest.fixture
-def long_attempt_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lengthen the timeout of each attempt. On a slow machine, a timeout would turn a rejection into an unknown
-    outcome.
-    """
-    monkeypatch.setattr("kvstore.backends.engines.calls.ATTEMPT_TIMEOUT_S", 30)
-
-
 @pytest.mark.parametrize("texts", [["etcd://a,[::1]:9"], ["etcd://a/", "[::1]:9"], [" ETCD://A, etcd://[::1]:9\n"]])
 def test_address_lists_are_parsed_in_all_common_spellings(texts: list[str]) -> None:
     assert resolve_engine(texts, NO_CREDENTIALS)[1].members == (("a", None), ("::1", 9))
@@ -125,7 +117,6 @@ def test_receipts_report_the_consistency_level_that_was_achieved(db: Client) -> 
     assert [result.receipt for result in results] == [strong, strong, weak]
 
 
-@pytest.mark.usefixtures("long_attempt_timeout")
 def test_unsupported_request_error_names_the_feature_or_the_etcd_limit(db: Client) -> None:
     for feature, key, options in (
         ("w", "k", {"w": 2}),
@@ -141,7 +132,6 @@ def test_unsupported_request_error_names_the_feature_or_the_etcd_limit(db: Clien
     assert db.count() == 0
 
 
-@pytest.mark.usefixtures("long_attempt_timeout")
 def test_batch_shares_leases_and_still_works_after_they_are_revoked(etcd: EtcdCluster, db: Client) -> None:
     for _ in range(2):
         db.batch([Put(f"k{number:02}", "", ttl=600 + number / 50) for number in range(50)])
@@ -160,7 +150,6 @@ def test_listing_that_narrows_its_range_returns_every_key(db: Client, monkeypatc
     assert [(entry.key, entry.content_type) for entry in db.list(values=True)] == [(key, "a/b") for key in keys]
 
 
-@pytest.mark.usefixtures("long_attempt_timeout")
 def test_listing_keeps_its_range_narrow_when_a_page_ends_at_a_range_boundary(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -262,7 +251,7 @@ class LossyProxy:
 
 
 @pytest.fixture
-async def proxy(etcd: EtcdCluster, db: Client, long_attempt_timeout: None) -> AsyncIterator[LossyProxy]:
+async def proxy(etcd: EtcdCluster, db: Client) -> AsyncIterator[LossyProxy]:
     started = LossyProxy(f"http://{etcd.hosts[0]}")
     async with RawTestServer(started.handle) as server:
         started.address = f"etcd://127.0.0.1:{server.port}"
@@ -315,7 +304,6 @@ async def test_outcome_is_unknown_when_it_cannot_be_recovered(
         assert await other.incr("n", idempotency_key=unknown.value.idempotency_key) == (1 if idempotent else 2)
 
 
-@pytest.mark.usefixtures("long_attempt_timeout")
 def test_client_adapts_to_a_low_transaction_limit_and_reports_a_full_quota(tmp_path: Path) -> None:
     flags = ["--max-txn-ops=16", "--quota-backend-bytes=600000"]
     with EtcdCluster(tmp_path, 1, flags) as etcd, kvstore.connect(etcd.address, timeout=30) as db:
@@ -327,7 +315,6 @@ def test_client_adapts_to_a_low_transaction_limit_and_reports_a_full_quota(tmp_p
         assert (db.count(), db.exists("0")) == (50 + len(written), True)
 
 
-@pytest.mark.usefixtures("long_attempt_timeout")
 def test_tls_and_user_permissions_are_enforced(
     tmp_path: Path, ports: PortBlock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

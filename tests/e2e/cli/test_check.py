@@ -17,7 +17,6 @@ import pytest
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client, until_ok
-from tests.support.retrying import until_it_passes
 
 VALUES = {f"key-{number:02}": b"value-%02d" % number * 20 for number in range(30)}
 DATABASE = "kvstore.db"
@@ -125,15 +124,12 @@ def test_check_consults_the_other_replicas_and_its_advice_repairs_the_node(
     with closing(Client(cluster3.http_address("n1"))) as client:
         version = until_ok(lambda: client.get("key-07")).version
 
-        def check_against_replicas() -> None:
-            report = check(directory)
-            assert report["keys"] == [{"key": "key-07", "replicas": {"n1": version, "n2": version}}]
-            assert report["remedy"] == "start"
-            table = Cli(single_node.endpoints)("check", str(directory), "-o", "table").out.decode()
-            assert "another cluster" in table
-            assert "key-07  n1: not asked, n2: not asked" in table
-
-        until_it_passes(check_against_replicas)
+        report = check(directory)
+        assert report["keys"] == [{"key": "key-07", "replicas": {"n1": version, "n2": version}}]
+        assert report["remedy"] == "start"
+        table = Cli(single_node.endpoints)("check", str(directory), "-o", "table").out.decode()
+        assert "another cluster" in table
+        assert "key-07  n1: not asked, n2: not asked" in table
 
         flip_bit(DATABASE, b"key-08")(directory)
         flip_bit("reserve", bytes(4_096))(directory)

@@ -21,7 +21,6 @@ from tests.support.cluster_harness import is_running, wait_until
 
 DURATION_MAX_S = 60.0
 EXIT_TIMEOUT_S = 150.0
-"""How long to wait for the demo to exit. The value allows for a busy machine."""
 
 
 class Demo:
@@ -84,13 +83,13 @@ def demo(tmp_path: Path) -> Iterator[Demo]:
 
 
 @pytest.mark.extended
+@pytest.mark.alone
 def test_demo_confirms_every_claim_within_a_minute_and_cleans_up(demo: Demo) -> None:
     start_s = time.monotonic()
-    is_machine_idle = os.getloadavg()[0] < (os.cpu_count() or 1)
     demo.start()
     code, err = demo.wait()
     assert code == 0, demo.stdout + err
-    assert time.monotonic() - start_s < DURATION_MAX_S or not is_machine_idle
+    assert time.monotonic() - start_s < DURATION_MAX_S
     assert [line for line in err.splitlines() if not line.startswith("waiting for n")] == []
     lines = demo.stdout.splitlines()
     for claim in CLAIMS.values():

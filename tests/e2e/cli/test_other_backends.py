@@ -51,12 +51,10 @@ def test_read_commands_do_not_create_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.alone
 def test_verify_uses_every_etcd_member_and_removes_its_keys(etcd: EtcdCluster, tmp_path: Path) -> None:
     cli = Cli([etcd.address])
-    for time in ("1s", "10s"):  # on a busy machine, a short run may be undecided
-        report = cli("verify", "--time", time, "--data", str(tmp_path), "-o", "json").json()
-        if report["verdict"] != "undecided":
-            break
+    report = cli("verify", "--time", "1s", "--data", str(tmp_path), "-o", "json").json()
     assert (report["verdict"], list(report["skipped"])) == ("valid", ["convergence"])
     endpoints = {json.loads(line).get("node") for line in Path(report["history"]).read_text().splitlines()}
     assert endpoints - {None} == {f"etcd://{host}" for host in etcd.hosts}
@@ -66,8 +64,7 @@ def test_verify_uses_every_etcd_member_and_removes_its_keys(etcd: EtcdCluster, t
 def test_verify_detects_an_endpoint_that_belongs_to_another_etcd_cluster(etcd: EtcdCluster, tmp_path: Path) -> None:
     with EtcdCluster(tmp_path / "other", 1) as other:
         cli = Cli([f"etcd://{etcd.hosts[0]},{other.hosts[0]}"])
-        runs = (cli("verify", "--workload=register", f"--time={s}s", f"--data={tmp_path}") for s in (0.5, 3, 20))
-        assert any(result.code == ExitCode.VIOLATION for result in runs)
+        assert cli("verify", "--workload=set", "--time=1s", f"--data={tmp_path}").code == ExitCode.VIOLATION
         assert Cli([other.address])("count").out == b"0\n"
         other.kill(0)
         result = cli("health")

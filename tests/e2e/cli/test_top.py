@@ -10,6 +10,7 @@ import termios
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from typing import Any
 
 import pytest
 
@@ -17,7 +18,6 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import kvstore_command, wait_until
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import Client
-from tests.support.retrying import until_it_passes
 
 
 @pytest.fixture(scope="module")
@@ -47,23 +47,24 @@ def test_slow_link_is_detected_on_an_idle_cluster(cluster: ProxiedCluster) -> No
 def test_one_node_reports_the_request_statistics_of_another(cluster: ProxiedCluster) -> None:
     top = Cli(cluster.endpoints[:1])
     statuses: list[int] = []
+    stats: dict[str, Any] = {}
 
-    def read_and_check_stats() -> None:
+    def has_counted_the_reads() -> bool:  # The statistics cover only the last ten seconds.
         with closing(Client(cluster.http_address("n2"))) as client:
             statuses.extend(client.get("nothing", consistency="weak").status for _ in range(5))
         result = top("top", "-o", "json")
-        piped = top("top", COLUMNS="45").out
         assert result.code == 0, result.err
-        stats = result.json()["members"][1]["figures"]
-        assert stats
-        assert [(row["operation"], row["level"], row["errors"]) for row in stats["requests"]] == [("get", "weak", 0)]
-        assert 5 <= stats["total"]["count"] <= len(statuses)
-        assert 0 < stats["total"]["p50_ms"] <= stats["total"]["p99_ms"]
-        assert stats["round_trips"].keys() == {"n1", "n3"}
-        assert {b"n3", b"state", b"errors"} <= set(piped.split())
-        assert b"\x1b" not in piped
+        stats.update(result.json()["members"][1]["figures"] or {})
+        return bool(stats) and stats["total"]["count"] >= 5
 
-    until_it_passes(read_and_check_stats)
+    wait_until(has_counted_the_reads, "n1 to report the reads of n2")
+    assert [(row["operation"], row["level"], row["errors"]) for row in stats["requests"]] == [("get", "weak", 0)]
+    assert stats["total"]["count"] <= len(statuses)
+    assert 0 < stats["total"]["p50_ms"] <= stats["total"]["p99_ms"]
+    assert stats["round_trips"].keys() == {"n1", "n3"}
+    piped = top("top", COLUMNS="45").out
+    assert {b"n3", b"state", b"errors"} <= set(piped.split())
+    assert b"\x1b" not in piped
 
 
 def test_throttled_process_is_detected(cluster: ProxiedCluster) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,20 +19,27 @@ FAULTS = "kill,pause,partition,clock"
 SEED = "20261127"
 
 
-@pytest.mark.timeout(600)
-def test_run_with_faults_is_valid_and_every_fault_takes_effect(tmp_path: Path) -> None:
-    # On a busy machine, nodes recover more slowly and a short run ends before its last faults are injected.
-    for time in ("30s", "1m", "2m"):
-        result = Cli([])(
-            *("verify", "--local", "--time", time, "--faults", FAULTS, "--seed", SEED, "--rate", "120"),
-            *("--data", str(tmp_path), "-o", "json"),
-        )
-        if b"there was no time left" not in result.out:
-            break
+def valid_run(directory: Path, time: str, faults: str) -> Any:
+    """Run all workloads, assert that the history is valid and that every fault took effect, and return the report."""
+    result = Cli([])(
+        *("verify", "--local", "--time", time, "--faults", faults, "--seed", SEED, "--rate", "120"),
+        *("--data", str(directory), "-o", "json"),
+    )
     assert result.code == ExitCode.DONE, f"{result.out.decode()}\n{result.err}"
     report = result.json()
     assert report["verdict"] == "valid"
     assert report["owed"] == report["not_seen_to_act"] == []
+    return report
+
+
+def test_run_with_a_killed_node_is_valid(tmp_path: Path) -> None:
+    assert {fault["fault"] for fault in valid_run(tmp_path, "4s", "kill")["faults"] if fault["acted"]} == {"kill"}
+
+
+@pytest.mark.extended
+@pytest.mark.alone
+def test_run_with_faults_is_valid_and_every_fault_takes_effect(tmp_path: Path) -> None:
+    report = valid_run(tmp_path, "30s", FAULTS)
     effective = {fault["fault"] for fault in report["faults"] if fault["acted"]}
     assert effective == {"kill", "pause", *GROUPS["partition"], *GROUPS["clock"]}
     assert sum(fault["calls_failed"] for fault in report["faults"]), "the faults made no request fail"

@@ -218,6 +218,8 @@ def test_paused_node_blocks_no_request(cluster3: ClusterHarness, clients: dict[s
     wait_all_alive(clients)
 
 
+@pytest.mark.extended
+@pytest.mark.alone
 async def test_paused_node_does_not_delay_lock_waiters(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     """All waiters have been waiting at n1 for some seconds when it is paused, and n1 manages half of the locks."""
     names = [f"{manager}/{number}" for manager in ("n1", "n2") for number in locks_managed_by(cluster3, manager)]
@@ -232,9 +234,6 @@ async def test_paused_node_does_not_delay_lock_waiters(cluster3: ClusterHarness,
             await _wait_for_waiters(holder_client, lock.name, 1)
             await asyncio.sleep(0.35)  # spreads the waiters' liveness probes over time
         await asyncio.sleep(4)
-        start_s = time.monotonic()
-        async with holder_client.lock("in passing"), waiter_client.lock("in passing too"):
-            baseline_s = time.monotonic() - start_s
         cluster3.pause("n1")
         start_s = time.monotonic()
         took_s = list[float]()
@@ -242,8 +241,7 @@ async def test_paused_node_does_not_delay_lock_waiters(cluster3: ClusterHarness,
             future.add_done_callback(lambda _: took_s.append(time.monotonic() - start_s))
         await asyncio.gather(*(lock.release() for lock in held), *waiting)
         cluster3.resume("n1")
-        # This normally takes milliseconds. The limit grows with the baseline to allow for a busy machine.
-        assert statistics.median(took_s) < 1 + 10 * baseline_s, (took_s, baseline_s)
+        assert statistics.median(took_s) < 1, took_s
     wait_all_alive(clients)
 
 
@@ -423,11 +421,8 @@ def test_paused_holder_is_fenced_off_and_gets_lock_lost(cluster3: ClusterHarness
 async def test_many_lock_waiters_do_not_block_other_requests(cluster3: ClusterHarness) -> None:
     async with kvstore.connect_async(cluster3.endpoints) as client:
         async with client.lock("crowded", ttl=30):
-            waiting: list[asyncio.Future[object]] = []
-            while len(waiting) < WAITERS:  # in groups, so that no connect times out on a busy machine
-                locks = [client.lock("crowded", ttl=30) for _ in range(30)]
-                waiting += [asyncio.ensure_future(lock.acquire()) for lock in locks]
-                await _wait_for_waiters(client, "crowded", len(waiting))
+            waiting = [asyncio.ensure_future(client.lock("crowded", ttl=30).acquire()) for _ in range(WAITERS)]
+            await _wait_for_waiters(client, "crowded", WAITERS)
             start_s = time.monotonic()
             await client.put("crowded", "through")
             assert time.monotonic() - start_s < 20, "the write was blocked by the waiters"

@@ -26,11 +26,7 @@ from tests.support.http_client import FAILOVER_TIMEOUT_S, Client, wait_all_alive
 from tests.support.tiers import extended
 
 ZONES = ["a", "a", "b", "b", "c"]
-WRITES = 120
-FORWARDED_SHARE_MAX = 0.1
-"""The share of routed writes that nodes may still forward, because on a busy machine they sometimes suspect each other.
-Without routing, the share is 2/3 with three nodes and 4/5 with five.
-"""
+WRITES = 40
 
 
 @pytest.fixture(scope="module")
@@ -73,6 +69,7 @@ async def routed_client(endpoints: list[str], **options: object) -> AsyncIterato
 
 
 @pytest.mark.parametrize("size", ["cluster3", extended("cluster5")])
+@pytest.mark.alone
 async def test_routed_writes_reach_their_primaries_without_forwarding(
     request: pytest.FixtureRequest, size: str
 ) -> None:
@@ -92,7 +89,7 @@ async def test_routed_writes_reach_their_primaries_without_forwarding(
         unrouted = forwarded_writes(cluster) - before
 
     assert set(coordinators) == set(cluster.names)
-    assert routed <= WRITES * FORWARDED_SHARE_MAX
+    assert routed == 0
     assert unrouted > WRITES / 2
 
 
@@ -230,6 +227,7 @@ async def test_paused_primary_delays_only_the_requests_that_reached_it(
         await asyncio.to_thread(wait_all_alive, clients)
 
 
+@pytest.mark.alone
 async def test_misrouted_request_is_forwarded_and_succeeds(
     cluster3: ClusterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,21 +241,22 @@ async def test_misrouted_request_is_forwarded_and_succeeds(
     async with routed_client(cluster3.endpoints) as client:
         monkeypatch.setattr(Router, "first_endpoint", wrong_endpoint)
         before = forwarded_writes(cluster3)
-        for number in range(60):
+        for number in range(10):
             await client.put(f"astray/{number}", str(number))
             found = await client.get(f"astray/{number}")
             assert found is not None
             assert found.text == str(number)
-        assert forwarded_writes(cluster3) - before >= 60 * (1 - FORWARDED_SHARE_MAX)
+        assert forwarded_writes(cluster3) - before == 10
 
 
+@pytest.mark.alone
 async def test_routing_works_through_addresses_that_the_nodes_do_not_advertise(cluster3: ClusterHarness) -> None:
     """This is the situation with the published ports of containers."""
     async with _tcp_proxies(cluster3.endpoints) as urls, routed_client(urls) as client:
         before = forwarded_writes(cluster3)
         for number in range(WRITES):
             await client.put(f"forwarded/{number}", "v")
-        assert forwarded_writes(cluster3) - before <= WRITES * FORWARDED_SHARE_MAX
+        assert forwarded_writes(cluster3) == before
 
 
 @asynccontextmanager

@@ -5,17 +5,16 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.patient_probes import use_patient_probes
 from tests.support.steady_load import SteadyLoad
 
 
-def test_rolling_restart_causes_no_client_errors(cluster3: ClusterHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    use_patient_probes(monkeypatch)
+@pytest.mark.alone
+def test_rolling_restart_causes_no_client_errors(cluster3: ClusterHarness) -> None:
     load = SteadyLoad(cluster3)
     with load.running():
         for name in cluster3.names:
             assert cluster3.terminate(name) == 0
             load.wait_for_steps()
             cluster3.restart(name)
-    load.assert_no_errors()
+    assert load.errors == []
     load.assert_nothing_is_lost()

@@ -12,18 +12,14 @@ import pytest
 from loadtests.bench.cases import CASES
 from tests.e2e.loadtests.locust_process import ROOT
 from tests.support.cluster_harness import clean_environment
-from tests.support.retrying import until_it_passes
 
 GROUPS = ("levels", "locks")
 
 
 @pytest.mark.cluster
+@pytest.mark.alone
 def test_each_case_is_measured_and_nothing_fails(tmp_path: Path) -> None:
-    # On a busy machine, a node can stall for the whole of a short round and reject requests as overloaded.
-    until_it_passes(lambda: check_short_run(tmp_path / "figures.json"))
-
-
-def check_short_run(file: Path) -> None:
+    file = tmp_path / "figures.json"
     options = ("--quick", "--seconds", "0.5", "--beside", "none", "--json", str(file))
     process = subprocess.run(
         [sys.executable, "-m", "loadtests.bench", *GROUPS, *options],

@@ -18,7 +18,6 @@ from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.headless_browser import require_chromium
 from tests.support.http_client import Client, HttpResponse, kv_path, until_ok
-from tests.support.retrying import until_it_passes
 from tests.support.tokens import ROOT_TOKEN
 
 expect.set_options(timeout=40_000)
@@ -275,18 +274,17 @@ def test_failure_tolerance_follows_the_placement_of_partitions(page: Page) -> No
 def test_replica_comparison_is_paginated_and_omits_deleted_keys(cluster: ProxiedCluster) -> None:
     until_ok(lambda: call_as_root(cluster, "DELETE", kv_path("app/gone", w="all")))
 
-    def check_pages() -> None:
-        found = []
-        after = ""
-        while after is not None:
-            result = call_as_root(
-                cluster, "GET", "/v1/replicas?" + urlencode({"prefix": "app/", "limit": 1, "after": after})
-            ).json()
-            found += [(entry["key"], entry["agreement"]) for entry in result["keys"]]
-            after = result.get("next")
-        assert found == [(ODD_KEY, "same"), ("app/binary", "same"), ("app/large", "same")]
-
-    until_it_passes(check_pages)
+    found = []
+    after = ""
+    while after is not None:
+        result = call_as_root(
+            cluster,
+            "GET",
+            "/v1/replicas?" + urlencode({"prefix": "app/", "limit": 1, "after": after, "timeout": "30s"}),
+        ).json()
+        found += [(entry["key"], entry["agreement"]) for entry in result["keys"]]
+        after = result.get("next")
+    assert found == [(ODD_KEY, "same"), ("app/binary", "same"), ("app/large", "same")]
 
 
 def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page, cluster: ProxiedCluster) -> None:
@@ -344,12 +342,12 @@ def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page,
     follow(page, "Requests")
     expect(card(page, "n2, n3 are unavailable")).to_contain_text("Strong writes fail for all keys.")
 
-    def write_and_check() -> None:  # The page shows only the last ten seconds.
+    def shows_new_writes() -> bool:  # The page shows only the last ten seconds.
         for level in ("strong", "weak"):
             call_as_root(cluster, "PUT", kv_path("console/try", consistency=level), b"again")
-        expect(page.locator("td:first-child")).to_contain_text(["strong put", "weak put"], timeout=5_000)
+        return {"strong put", "weak put"} <= set(page.locator("td:first-child").all_text_contents())
 
-    until_it_passes(write_and_check)
+    wait_until(shows_new_writes, "the page to show both kinds of write", interval_s=0.25)
     expect(card(page, "Errors per 10 s")).to_contain_text(re.compile(r"[1-9]\d* failed request"))
     expect(card(page, "Requests per second").locator("path")).to_have_attribute("d", re.compile(r"^M\d"))
     expect(page.get_by_text("The charts do not include n2, n3")).to_be_visible()

@@ -1,7 +1,4 @@
-"""Tests that delay one part of a real cluster, and check that the log, `kvstore trace` and spans name that part.
-
-Each fault lasts for a known minimum time. A busy machine can add other delays, so the tests retry failed attempts.
-"""
+"""Tests that delay one part of a real cluster, and check that the log, `kvstore trace` and spans name that part."""
 
 from __future__ import annotations
 
@@ -29,7 +26,6 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import JSON, Client, key_with_primary, until_ok, wait_all_alive
-from tests.support.retrying import until_it_passes
 
 FAULT_S = 0.4
 Clients = dict[str, Client]
@@ -100,6 +96,7 @@ def slow_request_logs(cluster: ClusterHarness, containing: str = "") -> list[dic
     ("fault", "node", "cause"),
     [(stalled_disk, "n3", "disk"), (slow_network, "n3", "network"), (paused, "n2", "stall"), (paused, "n1", "door")],
 )
+@pytest.mark.alone
 def test_slow_request_log_names_the_cause_and_the_node(
     cluster3: ProxiedCluster,
     clients: Clients,
@@ -107,57 +104,51 @@ def test_slow_request_log_names_the_cause_and_the_node(
     node: str,
     cause: str,
 ) -> None:
-    def delay_a_write() -> None:
-        wait_all_alive(clients)
-        key = key_with_primary(clients["n1"], "n2", uuid4().hex)
-        with ThreadPoolExecutor() as pool, fault(cluster3, node):
-            pool.submit(clients["n1"].put, key, b"a private value", w="all")
-            time.sleep(FAULT_S)
-        wait_until(lambda: slow_request_logs(cluster3, key), "a slow request log line", timeout_s=4)
-        assert [(line["cause"], line["at"]) for line in slow_request_logs(cluster3, key)] == [(cause, node)]
-
-    until_it_passes(delay_a_write)
+    wait_all_alive(clients)
+    key = key_with_primary(clients["n1"], "n2", uuid4().hex)
+    with ThreadPoolExecutor() as pool, fault(cluster3, node):
+        pool.submit(clients["n1"].put, key, b"a private value", w="all")
+        time.sleep(FAULT_S)
+    wait_until(lambda: slow_request_logs(cluster3, key), "a slow request log line")
+    assert [(line["cause"], line["at"]) for line in slow_request_logs(cluster3, key)] == [(cause, node)]
     assert "private" not in cluster3.log("n1")
 
 
+@pytest.mark.alone
 def test_trace_command_writes_only_with_the_write_option(cluster3: ProxiedCluster, clients: Clients) -> None:
-    def trace_a_new_key() -> None:
-        wait_all_alive(clients)
-        cli = Cli(cluster3.endpoints[:1])
-        key = key_with_primary(clients["n1"], "n2", uuid4().hex)
-        absent = cli("trace", key, KVSTORE_WRITE="no")
-        assert absent.code == 0, absent.err
-        assert (absent.json()["status"], clients["n1"].get(key).status) == (404, 404)
+    wait_all_alive(clients)
+    cli = Cli(cluster3.endpoints[:1])
+    key = key_with_primary(clients["n1"], "n2", uuid4().hex)
+    absent = cli("trace", key, KVSTORE_WRITE="no")
+    assert absent.code == 0, absent.err
+    assert (absent.json()["status"], clients["n1"].get(key).status) == (404, 404)
 
-        table = cli("trace", key, "--write", "a private value", "-w", "all", "-o", "table").out.decode()
-        for row in ("n2 forward from n1", "n3 accept from n2", "commit to disk", "Where the time went"):
-            assert row in table
-        assert clients["n1"].get(key).body == b"a private value"
+    table = cli("trace", key, "--write", "a private value", "-w", "all", "-o", "table").out.decode()
+    for row in ("n2 forward from n1", "n3 accept from n2", "commit to disk", "Where the time went"):
+        assert row in table
+    assert clients["n1"].get(key).body == b"a private value"
 
-        read = cli("trace", key, "--consistency", "weak")
-        assert (read.code, b"private" in read.out) == (0, False)
-        assert sum(share["ms"] for share in read.json()["spent"]) == pytest.approx(read.json()["took_ms"], abs=0.01)
-
-    until_it_passes(trace_a_new_key)
+    read = cli("trace", key, "--consistency", "weak")
+    assert (read.code, b"private" in read.out) == (0, False)
+    assert sum(share["ms"] for share in read.json()["spent"]) == pytest.approx(read.json()["took_ms"], abs=0.01)
 
 
+@pytest.mark.alone
 def test_slow_replica_is_blamed_only_if_the_request_waited_for_it(cluster3: ProxiedCluster, clients: Clients) -> None:
-    def write_with_a_stalled_disk() -> None:
-        wait_all_alive(clients)
-        cli = Cli(cluster3.endpoints[:1])
-        key = key_with_primary(clients["n1"], "n1", uuid4().hex)
-        until_ok(lambda: clients["n1"].put(key, b"n3 takes writes", w="all"))
-        with stalled_disk(cluster3, "n3"):
-            failed = cli("trace", key, "--write", "v", "-w", "all", "--timeout", "500ms")
-            by_majority = cli("trace", key, "--write", "v")
-        assert (failed.code, by_majority.code) == (6, 0)
-        assert failed.out, failed.err
-        assert "n3" not in [share["node"] for share in by_majority.json()["spent"]]
-        assert ("disk", "n3") in [(share["cause"], share["node"]) for share in failed.json()["spent"]]
-
-    until_it_passes(write_with_a_stalled_disk)
+    wait_all_alive(clients)
+    cli = Cli(cluster3.endpoints[:1])
+    key = key_with_primary(clients["n1"], "n1", uuid4().hex)
+    until_ok(lambda: clients["n1"].put(key, b"n3 takes writes", w="all"))
+    with stalled_disk(cluster3, "n3"):
+        failed = cli("trace", key, "--write", "v", "-w", "all", "--timeout", "500ms")
+        by_majority = cli("trace", key, "--write", "v")
+    assert (failed.code, by_majority.code) == (6, 0)
+    assert failed.out, failed.err
+    assert "n3" not in [share["node"] for share in by_majority.json()["spent"]]
+    assert ("disk", "n3") in [(share["cause"], share["node"]) for share in failed.json()["spent"]]
 
 
+@pytest.mark.alone
 def test_trace_of_a_multi_step_request_has_no_spans_of_other_requests(
     cluster3: ProxiedCluster, clients: Clients
 ) -> None:
@@ -173,18 +164,17 @@ def test_trace_of_a_multi_step_request_has_no_spans_of_other_requests(
     def trace_an_idempotent_write() -> None:
         headers = {"KV-Trace": "true", "Idempotency-Key": uuid4().hex}
         trace = clients["n1"].call("PUT", f"/v1/kv/{key}", b"v", headers).json()["trace"]
-        rows.extend(row["what"] for row in trace["span"]["spans"])
+        rows = [row["what"] for row in trace["span"]["spans"]]
+        assert "read from n1" not in rows
         assert rows.count("forward from n1") >= 2  # One writes the intent, and one resolves it.
 
-    rows: list[str] = []
     with ThreadPoolExecutor() as pool:
         pool.submit(read_concurrently)
         try:
             for _ in range(3):
-                until_it_passes(trace_an_idempotent_write)
+                trace_an_idempotent_write()
         finally:
             stopped.set()
-    assert "read from n1" not in rows
 
 
 def test_spans_join_the_trace_of_the_application(cluster3: ProxiedCluster, clients: Clients) -> None:

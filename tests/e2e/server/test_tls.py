@@ -223,18 +223,11 @@ def test_lock_waiter_that_disconnects_leaves_the_queue(node: ClusterHarness) -> 
 
 
 def test_connection_is_closed_when_its_client_certificate_expires(node: ClusterHarness, ca: Authority) -> None:
-    connections = []
-
-    def is_accepted() -> bool:  # On a busy machine, the certificate may expire before it is used.
-        tls = client_context(ca.cert, ca.client("brief", days=1 / 86_400))
-        with suppress(OSError):
-            connections.append(dial(node.http_address("n1"), tls))
-            return exchange(connections[-1], LIVENESS_REQUEST)[0] == 200
-        return False
-
-    wait_until(is_accepted, "a response")
-    with connections[-1] as connection, suppress(ssl.SSLEOFError):
-        assert connection.recv(1) == b""
+    tls = client_context(ca.cert, ca.client("brief", days=5 / 86_400))
+    with dial(node.http_address("n1"), tls) as connection:
+        assert exchange(connection, LIVENESS_REQUEST)[0] == 200
+        with suppress(ssl.SSLEOFError):
+            assert connection.recv(1) == b""
 
 
 def test_invalid_new_certificate_is_logged_and_a_valid_one_is_loaded(node: ClusterHarness, ca: Authority) -> None:

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ import pytest
 import kvstore
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.cluster_harness import ClusterHarness
 from tests.support.steady_load import TIMEOUT_S
 from tests.support.tls_cluster import (
     RecordedCluster,
@@ -130,16 +129,6 @@ def check_certificate_expiry(cluster: ClusterHarness, ca: Authority) -> None:
     lost = "no connection to peer"
     expired = "Certificate expired: this node's own certificate"
     before = cluster.log("n2").count(lost)
-    lifetimes_s = (2**power for power in count(1))
-    expires = datetime.now(UTC)
-
-    def has_expired() -> bool:
-        nonlocal expires
-        log = cluster.log("n1")
-        is_loaded = log.count(expires.replace(microsecond=0).isoformat()) == 2  # Each port logs it once.
-        if not is_loaded and datetime.now(UTC) > expires:  # On a busy machine, it may expire before it is loaded.
-            expires = ca.node("n1", days=next(lifetimes_s) / 86_400).expires
-        return expired in log
-
-    wait_until(has_expired, "n1 to close its peer links", 90)
+    ca.node("n1", days=6 / 86_400)
+    wait_for_log(cluster, "n1", expired)
     wait_for_log(cluster, "n2", lost, before + 1)

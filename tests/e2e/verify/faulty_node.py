@@ -14,9 +14,9 @@ import aiohttp
 from aiohttp import web
 
 INJECTION_RATE = 0.3
-"""The probability that the proxy misbehaves when it has the chance. It always takes the first chance, because otherwise
-a short run on a slow machine might see no misbehaviour.
-"""
+"""The probability that the proxy misbehaves when it has the chance. It always takes the first one."""
+RARE_BUGS = {"torn-snapshot", "no-compare", "refused-but-applied", "two-holders"}
+"""The bugs that get few chances, and therefore take all of them."""
 HOP_BY_HOP_HEADERS = {"content-length", "transfer-encoding", "connection", "host", "keep-alive"}
 BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
@@ -88,7 +88,9 @@ class FaultyNode:
 
     async def _transact(self, request: web.BaseRequest, transaction: dict[str, Any]) -> web.Response:
         async def run(**overrides: Any) -> web.Response:
-            return await self._forward(request, json.dumps(transaction | overrides).encode())
+            # The node would reject a changed transaction under the idempotency key of the original.
+            key_suffix = "-unconditional" if "compare" in overrides else ""
+            return await self._forward(request, json.dumps(transaction | overrides).encode(), key_suffix)
 
         operations = transaction["operations"]
         if self._bug == "older-version":
@@ -100,7 +102,7 @@ class FaultyNode:
         elif self._injects("half-transaction"):
             return await run(operations=operations[1:])
         response = await run()
-        if response.status == 412 and self._injects("no-compare"):
+        if response.status == 412 and transaction.get("compare") and self._injects("no-compare"):
             return await run(compare=[])
         if response.status == 412 and self._injects("refused-but-applied"):
             await run(compare=[])
@@ -123,14 +125,14 @@ class FaultyNode:
         return self._bug == bug and self._should_inject()
 
     def _should_inject(self) -> bool:
-        should_inject = not self.injections or self._random.random() < INJECTION_RATE
+        should_inject = not self.injections or self._bug in RARE_BUGS or self._random.random() < INJECTION_RATE
         self.injections += should_inject
         return should_inject
 
-    async def _forward(self, request: web.BaseRequest, body: bytes) -> web.Response:
+    async def _forward(self, request: web.BaseRequest, body: bytes, key_suffix: str = "") -> web.Response:
         headers = {name: value for name, value in request.headers.items() if name.lower() not in HOP_BY_HOP_HEADERS}
-        if "Idempotency-Key" in headers and self._injects("forgotten-key"):
-            headers["Idempotency-Key"] += f"-{self.injections}"
+        if "Idempotency-Key" in headers:
+            headers["Idempotency-Key"] += f"-{self.injections}" if self._injects("forgotten-key") else key_suffix
         url = self._target + request.raw_path
         async with self._session.request(request.method, url, headers=headers, data=body or None) as response:
             response_headers = {

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import starmap
 from pathlib import Path
 
 import pytest
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.terminal.progress import ProgressDisplay
-from kvstore.tools.verify.formats import read_history
 from kvstore.tools.verify.judge import judge
+from kvstore.tools.verify.load import LoadGenerator
 from kvstore.tools.verify.plan import RunPlan
-from kvstore.tools.verify.runs import run_on_nodes
+from kvstore.tools.verify.verdict import Finding
 from kvstore.tools.verify.workloads import watches
+from kvstore.tools.verify.workloads.worker import Workload, WorkloadClient
 from tests.e2e.verify.faulty_node import FaultyNode
 from tests.support.cli_runner import Cli, CommandResult
 from tests.support.cluster_harness import ClusterHarness
 
 pytestmark = pytest.mark.cluster
+
+INJECTIONS = 12
+"""How often a bug is injected. A single injection may be harmless, such as a stale read of an unchanged key."""
 
 
 @pytest.fixture(scope="module")
@@ -37,33 +41,48 @@ def verify(url: str, directory: Path, workload: str, time: str = "4s", *options:
     )
 
 
+async def findings_for(node: ClusterHarness, bug: str, workload: str, directory: Path) -> Sequence[Finding]:
+    """Run a workload until the bug has been injected often enough, however long that takes, and check its history."""
+    injections = 4 if bug in {"two-holders", "no-compare"} else INJECTIONS  # Their chances are slow to come.
+
+    async def run_steps(workload: Workload, worker: WorkloadClient) -> None:
+        while faulty.injections < injections:
+            await workload.step(worker)
+
+    with FaultyNode(node.url("n1"), bug) as faulty:
+        async with LoadGenerator(RunPlan(directory, 0, workloads=[workload]), {"n1": faulty.url}) as load:
+            await asyncio.gather(*starmap(run_steps, load._workers))
+            await load.finish()
+            return judge(load.history()).findings
+
+
+def test_violation_is_reported_with_its_history_and_timeline(node: ClusterHarness, tmp_path: Path) -> None:
+    """The first write is lost, so a run of any length has a violation."""
+    with FaultyNode(node.url("n1"), "lost-element") as faulty:
+        result = verify(faulty.url, tmp_path, "set", "1s")
+    report = result.json()
+    assert result.code == ExitCode.VIOLATION, result.err
+    assert report["verdict"] == "violated"
+    assert {finding["check"] for finding in report["findings"]} == {"set"}
+    assert Path(report["history"]).read_bytes()
+    assert "<html" in Path(report["timeline"]).read_text()
+
+
 @pytest.mark.parametrize(
     ("bug", "workload", "check"),
     [
         ("lost-write", "register", "linearizability"),
         ("stale-read", "register", "linearizability"),
         ("stale-read", "mixed", "linearizability"),
-        ("lost-element", "set", "set"),
         ("two-winners", "vote", "vote"),
         ("two-holders", "lock", "lock"),
         ("double-count", "counter", "counter"),
     ],
 )
-def test_verify_reports_a_violation_for_each_injected_bug(
+async def test_each_injected_bug_fails_its_check(
     node: ClusterHarness, tmp_path: Path, bug: str, workload: str, check: str
 ) -> None:
-    with FaultyNode(node.url("n1"), bug) as faulty:
-        for time in ("1s", "4s", "15s", "40s"):  # on a busy machine, a short run may not expose the bug
-            result = verify(faulty.url, tmp_path, workload, time)
-            if result.code == ExitCode.VIOLATION:
-                break
-        assert faulty.injections
-    report = result.json()
-    assert result.code == ExitCode.VIOLATION, result.err
-    assert report["verdict"] == "violated"
-    assert check in {finding["check"] for finding in report["findings"]}
-    assert Path(report["history"]).read_bytes()
-    assert "<html" in Path(report["timeline"]).read_text()
+    assert check in {finding.check for finding in await findings_for(node, bug, workload, tmp_path)}
 
 
 @pytest.mark.parametrize(
@@ -81,21 +100,11 @@ def test_verify_reports_a_violation_for_each_injected_bug(
         ("refused-but-applied", "watch", "from a rejected write"),
     ],
 )
-def test_finding_describes_the_injected_bug(
-    node: ClusterHarness, tmp_path: Path, bug: str, workload: str, message: str
+async def test_finding_describes_the_injected_bug(
+    node: ClusterHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: str, workload: str, message: str
 ) -> None:
-    with (
-        FaultyNode(node.url("n1"), bug) as faulty,
-        pytest.MonkeyPatch.context() as patch,
-        ProgressDisplay() as progress,
-    ):
-        patch.setattr(watches, "DELIVERY_TIMEOUT_S", 0.5)
-        for time_s in (0.5, 1, 2, 8, 30):
-            plan = RunPlan(tmp_path, time_s, workloads=[workload], rate=1000, seed=int(time_s))
-            asyncio.run(run_on_nodes(plan, {"n1": faulty.url}, progress))
-            if any(message in finding.message for finding in judge(read_history(plan.history_path, "jsonl")).findings):
-                return
-    pytest.fail(f"the bug was injected {faulty.injections} times and not detected")
+    monkeypatch.setattr(watches, "DELIVERY_TIMEOUT_S", 0.5)
+    assert any(message in finding.message for finding in await findings_for(node, bug, workload, tmp_path))
 
 
 def test_workloads_that_an_older_node_does_not_support_are_skipped(node: ClusterHarness, tmp_path: Path) -> None:

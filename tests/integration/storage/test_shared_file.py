@@ -216,13 +216,13 @@ def test_commit_blocked_by_a_reader_is_rolled_back(file: SharedFile, path: Path)
     reader.close()
 
 
-def test_commit_waits_for_a_short_read(file: SharedFile, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schema, "COMMIT_WAIT_S", 60)
+@pytest.mark.alone
+def test_commit_waits_for_a_short_read(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
     reader = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     reader.execute("BEGIN")
     reader.execute("SELECT count(*) FROM entries").fetchone()
-    rollback_timer = threading.Timer(5 * schema.BUSY_MS / 1000, reader.execute, ["ROLLBACK"])
+    rollback_timer = threading.Timer(3 * schema.BUSY_MS / 1000, reader.execute, ["ROLLBACK"])
     rollback_timer.start()
     file.write(putting(b"a", b"2"))
     assert value_at(file, b"a") == b"2"

@@ -193,8 +193,6 @@ def test_a_listing_never_shows_half_of_a_transaction(gateway, other_gateway, cli
     try:
         while len(seen) < 5 and not writing.done():
             listing = gateway.get(f"kv/{folder}?recurse")
-            if b"kept changing" in listing.body:  # On a slow machine, the pause can end before the listing does.
-                continue
             values = [entry["Value"] for entry in listing.json() if entry["Key"] in (first, last)]
             assert len(values) == (1 if writer == "move" else 2)
             assert len(set(values)) == 1

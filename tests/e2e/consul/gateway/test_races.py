@@ -128,7 +128,7 @@ async def test_a_listing_that_keeps_seeing_new_keys_announces_a_pause_and_ends_i
         if not announced:
             await client.put(f"app/{next(numbers)}", "")
 
-    gateway.client.put = lambda key, value, ttl: client.put(key, value)  # The pause cannot expire on a slow machine.
+    gateway.client.put = lambda key, value, ttl: client.put(key, value)  # Only the listing can end the pause.
     gateway.client.within_listing = create_until_paused
     assert len(await gateway.reader.listing("app/", "", False, "strong")) == next(numbers)
     assert (set(announced), await client.count(KEYS.pauses)) == ({"app/"}, 0)

@@ -359,6 +359,7 @@ def test_program_that_never_closes_its_clients_exits_without_warnings(serve: Ser
     assert (process.returncode, process.stderr) == (0, "")
 
 
+@pytest.mark.alone
 def test_call_fails_at_its_deadline(serve: Serve) -> None:
     with kvstore.connect(serve(ScriptedNode(UNAVAILABLE)), timeout=0.3) as client:
         start_s = time.monotonic()

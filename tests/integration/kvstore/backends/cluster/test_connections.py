@@ -103,6 +103,7 @@ async def test_write_is_not_sent_again_after_its_connection_breaks(method: str) 
         assert [len(first.requests), len(second.requests)] == [2, 0]
 
 
+@pytest.mark.alone
 async def test_read_fails_over_and_later_reads_skip_the_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "QUIET_S", 0.1)
     async with (
@@ -140,6 +141,7 @@ async def test_slow_node_may_still_respond_first_after_the_read_was_sent_to_anot
         assert (await client.request("GET", "/v1/kv/k")).endpoint == urls[0]
 
 
+@pytest.mark.alone
 async def test_one_deadline_covers_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "QUIET_S", 0.1)
     async with raw_node(b"") as first, raw_node(b"") as second, NodesWithoutRetries([first.url, second.url]) as client:

@@ -134,15 +134,14 @@ async def test_outcome_unknown_carries_the_version_that_the_write_would_have() -
 
 @pytest.mark.parametrize("action", TEMPORARY_REJECTIONS, ids=case_id)
 @pytest.mark.parametrize("write", ["put", "delete"])
+@pytest.mark.alone
 async def test_temporarily_rejected_write_is_retried_on_the_next_node(write: str, action: Action) -> None:
     first = ScriptedNode(action)
-    while not first.requests:  # On a busy machine, the client may skip a node that is slow to accept a connection.
-        first = ScriptedNode(action)
-        second = ScriptedNode(WRITTEN)
-        async with serve_nodes(first, second) as urls, kvstore.connect(urls) as client:
-            start_s = time.monotonic()
-            await WRITES[write](client)
-            assert time.monotonic() - start_s < 1
+    second = ScriptedNode(WRITTEN)
+    async with serve_nodes(first, second) as urls, kvstore.connect(urls) as client:
+        start_s = time.monotonic()
+        await WRITES[write](client)
+        assert time.monotonic() - start_s < 1
     assert (len(first.requests), len(second.requests)) == (1, 1)
 
 
@@ -174,6 +173,7 @@ async def test_call_is_not_applied_if_no_node_is_reachable(unreachable_url: str,
             assert caught.value.outcome == "not-applied"
 
 
+@pytest.mark.alone
 async def test_temporary_rejection_is_retried_until_the_deadline_and_then_raised() -> None:
     node = ScriptedNode(UNAVAILABLE)
     async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_TIMEOUT_S) as client:
@@ -201,6 +201,7 @@ async def test_retry_waits_for_the_retry_after_time() -> None:
         assert node.requests[1].received_at - node.requests[0].received_at >= 1
 
 
+@pytest.mark.alone
 async def test_retry_after_beyond_the_deadline_fails_immediately() -> None:
     node = ScriptedNode(problem(503, "overloaded", headers={"Retry-After": "30"}))
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
@@ -336,12 +337,13 @@ async def test_read_only_batch_is_retried() -> None:
         assert await client.batch([kvstore.Get("k")]) == [None]
 
 
+@pytest.mark.alone
 async def test_read_only_batch_without_a_response_is_a_failed_read() -> None:
     async with (
         serve_nodes(ScriptedNode(StaySilent())) as urls,
         kvstore.connect(urls, timeout=SHORT_TIMEOUT_S) as client,
     ):
-        with pytest.raises((kvstore.ReadFailed, kvstore.NoNodeReachable)):  # A slow machine may not connect in time.
+        with pytest.raises(kvstore.ReadFailed):
             await client.get_many(["k"])
 
 

@@ -12,7 +12,6 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.cluster.model.requests import WriteOk, WriteOutcome, WriteRequest
-from kvstore.server.http import server
 from kvstore.server.http.connections import connection
 from kvstore.server.http.connections.connection import ServerConnection
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode, StartNode
@@ -434,10 +433,8 @@ async def test_shutdown_waits_for_requests_in_flight_and_then_closes_connections
 
 
 @pytest.mark.parametrize("has_responded", [False, True])
-async def test_shutdown_lets_a_client_read_its_last_response(
-    node: HttpNode, has_responded: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server, "CLOSE_S", 30.0)
+@pytest.mark.alone
+async def test_shutdown_lets_a_client_read_its_last_response(node: HttpNode, has_responded: bool) -> None:
     await node.store(b"k", LARGE)
     stream = await send_and_hold(node, GET)
     if has_responded:
@@ -457,10 +454,8 @@ async def test_shutdown_lets_a_client_read_its_last_response(
         await stopping
 
 
-async def test_request_can_still_finish_in_the_grace_period_after_the_drain_timeout(
-    node: HttpNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server, "CLOSE_S", 30.0)
+@pytest.mark.alone
+async def test_request_can_still_finish_in_the_grace_period_after_the_drain_timeout(node: HttpNode) -> None:
     stream = await send_and_hold(node, put(b"k", b"1"))
     stopping = asyncio.create_task(node.server.stop(0))
     for _ in range(100):

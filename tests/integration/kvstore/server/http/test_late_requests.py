@@ -26,16 +26,10 @@ from tests.integration.kvstore.server.http.in_process_node import WRITTEN_MS, Ht
 from tests.integration.kvstore.server.http.probes import connections, wait_until
 from tests.support import scripted_node
 from tests.support.http_client import JSON
-from tests.support.patient_probes import use_patient_probes
 
 BOTH_LOOPS = True
 PUT = b"PUT /v1/kv/late HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv"
 TIMEOUT_S = 30
-
-
-@pytest.fixture(autouse=True)
-def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    use_patient_probes(monkeypatch)
 
 
 @pytest.fixture
@@ -80,6 +74,7 @@ async def stop_and_resume_while_draining(node: HttpNode) -> None:
 
 @pytest.mark.parametrize("size", [1, 1_000_000])
 @pytest.mark.parametrize("client_loop", ["sync", "asyncio", "uvloop"])
+@pytest.mark.alone
 async def test_weak_write_on_a_connection_that_the_node_has_just_closed_goes_to_another_node(
     node: HttpNode,
     other: scripted_node.ScriptedNode,
@@ -114,6 +109,7 @@ async def test_weak_write_on_a_connection_that_the_node_has_just_closed_goes_to_
     assert [request.path for request in other.requests] == ["/v1/kv/late"]
 
 
+@pytest.mark.alone
 async def test_weak_write_in_flight_waits_for_a_node_that_has_closed_its_port(
     node: HttpNode, other: scripted_node.ScriptedNode, endpoints: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,6 +191,7 @@ async def test_request_that_is_told_503_at_shutdown_is_not_applied(node: HttpNod
 
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+@pytest.mark.alone
 async def test_weak_write_is_not_lost_on_a_connection_that_the_node_never_accepts(
     other: scripted_node.ScriptedNode, monkeypatch: pytest.MonkeyPatch, is_async: bool
 ) -> None:
@@ -240,6 +237,7 @@ async def test_weak_write_is_not_lost_on_a_connection_that_the_node_never_accept
 
 
 @pytest.mark.parametrize("probe_response", [b"", b"HTTP/1.0 404 Not Found\r\n\r\n"], ids=["dropped", "rejected"])
+@pytest.mark.alone
 async def test_weak_write_passes_a_proxy_that_does_not_forward_probes(
     monkeypatch: pytest.MonkeyPatch, probe_response: bytes
 ) -> None:
@@ -261,6 +259,7 @@ async def test_weak_write_passes_a_proxy_that_does_not_forward_probes(
     assert [request.path for proxy in proxies for request in proxy.requests] == ["/v1/kv/k"]
 
 
+@pytest.mark.alone
 async def test_synchronous_client_on_a_slow_network_does_not_connect_for_every_weak_write(
     node: HttpNode, endpoints: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
