@@ -9,6 +9,8 @@ from __future__ import annotations
 import _queue
 import asyncio
 import math
+import os
+import sys
 import threading
 import time
 import weakref
@@ -16,6 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from kvstore.backends.scheduling.blocking_call import WAIT_SLICE_S
@@ -27,6 +30,8 @@ POLL_S = 0.0005
 """The first pause of a greenlet that polls an Event under eventlet. The pauses grow by a tenth of the time waited."""
 POLL_S_MAX = 0.02
 """The longest such pause, which bounds the delay of a watch's event or a granted lock."""
+SLEEP_WAIT_S_MAX = 1.0
+"""The longest wait for other threads to fall asleep. A thread of the application may never do so."""
 
 
 def start_thread(name: str, function: Callable[[], object]) -> None:
@@ -35,6 +40,31 @@ def start_thread(name: str, function: Callable[[], object]) -> None:
         unpatched("_thread", "start_new_thread")(function, ())
     else:
         threading.Thread(target=function, name=name, daemon=True).start()
+
+
+def _is_uwsgi_master() -> bool:
+    uwsgi: Any = sys.modules.get("uwsgi")
+    return hasattr(uwsgi, "masterpid") and uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
+
+
+def let_threads_fall_asleep() -> None:
+    """Wait until no other thread is running, so that a fork without Python's hooks is safe.
+
+    If a thread is waiting for the interpreter lock during such a fork, the child hangs once it starts a thread.
+    """
+    others = [task for task in Path("/proc/self/task").glob("*") if task.name != str(threading.get_native_id())]
+    deadline_s = time.monotonic() + SLEEP_WAIT_S_MAX
+    quiet_checks = 0
+    while quiet_checks < 2 and time.monotonic() < deadline_s:  # One check can miss a thread that wakes another.
+        time.sleep(POLL_S)
+        quiet_checks = quiet_checks + 1 if all(map(_is_asleep, others)) else 0
+
+
+def _is_asleep(task: Path) -> bool:
+    try:
+        return (task / "stat").read_bytes().rpartition(b")")[2].startswith(b" S")
+    except (FileNotFoundError, ProcessLookupError):
+        return True
 
 
 class Event:
@@ -56,6 +86,8 @@ class Event:
         block = self._blocking_function(began_s)
         while not self.is_set and (left_s := began_s + timeout_s - time.monotonic()) > 0:
             block(min(left_s, WAIT_SLICE_S))
+        if _is_uwsgi_master():
+            let_threads_fall_asleep()
 
     def _blocking_function(self, began_s: float) -> Callable[[float], object]:
         """Return a function that blocks for up to some seconds, and returns sooner once the event is set."""

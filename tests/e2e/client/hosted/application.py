@@ -5,8 +5,10 @@ therefore leaves its workers with open connections and without the client's back
 """
 
 import os
+import sys
 
 import kvstore
+from kvstore.backends.scheduling import threads
 
 cluster = kvstore.connect(os.environ["CLUSTER"], timeout=30)
 file = kvstore.open(os.environ["FILE"], timeout=30)
@@ -15,6 +17,9 @@ PREFIX = os.environ["PREFIX"]
 for store in (cluster, file):
     store.put(f"{PREFIX}loaded", "yes")
     store.register(f"{PREFIX}process/{os.getpid()}", "", ttl=600).start()
+
+if "uwsgi" in sys.modules:
+    assert threads._is_uwsgi_master(), "the client must let its threads fall asleep before the fork"
 
 
 def work(name: str) -> str:

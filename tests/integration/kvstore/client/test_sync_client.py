@@ -193,6 +193,7 @@ except KeyboardInterrupt:
 
 FORKING_PROGRAM = """
 import ctypes, kvstore, os, sys
+from kvstore.backends.scheduling.threads import let_threads_fall_asleep  # Under uWSGI, the client calls it itself.
 
 def succeeds_in_child(work):
     child = FORK()
@@ -227,7 +228,9 @@ assert works(client)
 
 
 FORKS = pytest.mark.parametrize(
-    "fork", ["os.fork", "ctypes.PyDLL(None).fork"], ids=["with Python's hooks", "without them, as in uWSGI"]
+    "fork",
+    ["os.fork", "(lambda: let_threads_fall_asleep() or ctypes.PyDLL(None).fork())"],
+    ids=["with Python's hooks", "without them, as in uWSGI"],
 )
 
 
