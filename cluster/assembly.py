@@ -215,19 +215,11 @@ class NodeComponents(ABC):
         self.forward_handler = ForwardHandler(self.primary, self.health, self._topology, self.node_id, self._clock)
 
     def _build_weak_writes(self, hints_bytes_max: int) -> None:
-        store_displaced = self.replica.states.store_displaced
         self.displaced_writes = DisplacedWrites(
             self.context, self._topology, self._commits.drop_displaced, self._on_undelivered_write
         )
         self.hints = HintedHandoff(
-            self.context,
-            self._engine,
-            self._commits,
-            self._tasks,
-            topology=self._topology,
-            own_id=self.node_id,
-            partition_of=self.trees.partition_of,
-            store_displaced=store_displaced,
+            self.services,
             displaced_usage=lambda: (len(self.displaced_writes), self.displaced_writes.size_bytes),
             on_added=self._on_undelivered_write,
             bytes_max=hints_bytes_max,
@@ -238,30 +230,24 @@ class NodeComponents(ABC):
             self._topology,
             self.node_id,
             hints=self.hints,
-            store_displaced=store_displaced,
+            store_displaced=self.replica.states.store_displaced,
             clock_offset_max_s=self._clock_offset_max_s,
         )
 
     def _build_coordinator(self) -> None:
-        context = self.context
-        topology = self._topology
-        coordinator = Coordinator(
-            context, self.replica, self.health, topology, self.node_id, self.weak_writer, self.primary
-        )
+        coordinator = Coordinator(self.services, self.weak_writer, self.primary)
         self.coordinator = coordinator
-        context.route_changes_through(coordinator.submit_one)
+        self.context.route_changes_through(coordinator.submit_one)
         self.primary_handoff = PrimaryHandoff(
-            context, self.primary, coordinator.submit, topology, self.node_id, self._tasks
+            self.context, self.primary, coordinator.submit, self._topology, self.node_id, self._tasks
         )
         # These entry points are bound methods instead of wrappers, which saves one call per request.
-        self.page = KeyLister(context, coordinator.read, topology, self.node_id, self._announce_expiry).page
+        self.page = KeyLister(self.services, coordinator.read, self._announce_expiry).page
         self.write = coordinator.write
         self.begin_write = coordinator.begin_write
         self.begin_writes = coordinator.begin_writes
         self.begin_read = coordinator.reader.begin_read
-        self.locks = ClusterLocks(
-            context, self.primary, topology, self.node_id, self._tasks, read=coordinator.read, page=self.page
-        )
+        self.locks = ClusterLocks(self.services, self.primary, read=coordinator.read, page=self.page)
 
     async def _announce_expiry(self, expired_until_ms: int) -> None:
         await self.heartbeats.announce_expiry(expired_until_ms)

@@ -19,16 +19,16 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import assert_never
 
-from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext
+from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.expiry import new_read_back
 from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, batch_of_one, report_single
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
-from kvstore.cluster.membership.health import HealthFlag, NodeHealth
-from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import PutChange, highest_fence_seen
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
@@ -50,7 +50,6 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.writes.retries import LoggedResult
-from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime import tasks
 from kvstore.cluster.runtime.tasks import call_safely
 
@@ -65,25 +64,16 @@ _Route = tuple[tuple[int, ...], bool]
 class Coordinator:
     """Routes the reads and writes of single keys, and checks their fencing tokens."""
 
-    def __init__(
-        self,
-        context: ProtocolContext,
-        replica: Replica,
-        health: NodeHealth,
-        topology: Callable[[], Topology],
-        own_id: int,
-        weak_writer: WeakWriter,
-        primary: Primary,
-    ) -> None:
-        self._context = context
-        self._health = health
-        self._topology = topology
-        self._own_id = own_id
+    def __init__(self, services: NodeServices, weak_writer: WeakWriter, primary: Primary) -> None:
+        self._context = services.context
+        self._health = services.health
+        self._topology = services.topology
+        self._own_id = services.node_id
         self._weak_writer = weak_writer
         self._primary = primary
-        self.reader = KeyReader(context, replica, topology, own_id, self.submit_one)
+        self.reader = KeyReader(services, self.submit_one)
         self.read = self.reader.read
-        self._granted_fences = GrantedFences(self.read, lambda: topology().majority)
+        self._granted_fences = GrantedFences(self.read, lambda: services.topology().majority)
         self.forwarded = 0
         """The number of writes that this node has forwarded to another node, because that node is the key's primary."""
 

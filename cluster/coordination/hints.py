@@ -28,15 +28,13 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.pending_versions import PendingVersions
-from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.writes.weak_write import is_acknowledged
-from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once
+from kvstore.cluster.runtime.tasks import call_safely, set_result_once
 from kvstore.storage.ballot import NONE, unix_ms_of
-from kvstore.storage.engine import HintPage, StorageEngine, StorageError
-from kvstore.storage.group_commit import GroupCommit
+from kvstore.storage.engine import HintPage, StorageError
 from kvstore.storage.record import Hint, Record
 
 BYTES_MAX = 256 << 20
@@ -86,33 +84,25 @@ class HintedHandoff:
 
     def __init__(
         self,
-        context: ProtocolContext,
-        engine: StorageEngine,
-        commits: GroupCommit,
-        tasks: Tasks,
-        *,
-        topology: Callable[[], Topology],
-        own_id: int,
-        partition_of: Callable[[bytes], int],
-        store_displaced: StoreDisplaced,
+        services: NodeServices,
         displaced_usage: Callable[[], tuple[int, int]],
         on_added: Callable[[int, int], None],
-        bytes_max: int = BYTES_MAX,
+        bytes_max: int,
     ) -> None:
         """Create an empty hint store.
 
         Displaced writes (weak writes that wait to be proposed again) count toward `bytes_max` too. `displaced_usage()`
         returns their number and total size.
         """
-        self._context = context
-        self._engine = engine
-        self._commits = commits
-        self._tasks = tasks
-        self._partition_of = partition_of
-        self._store_displaced = store_displaced
+        self._context = services.context
+        self._engine = services.engine
+        self._commits = services.commits
+        self._tasks = services.tasks
+        self._partition_of = services.trees.partition_of
+        self._store_displaced = services.replica.states.store_displaced
         self._displaced_usage = displaced_usage
-        self._topology = topology
-        self._own_id = own_id
+        self._topology = services.topology
+        self._own_id = services.node_id
         self.bytes_max = bytes_max
         self._entries: dict[int, _HintEntry] = {}
         self._droppable: OrderedDict[int, None] = OrderedDict()

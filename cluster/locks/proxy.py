@@ -15,15 +15,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
 from functools import partial
 from typing import assert_never
 
-from kvstore.cluster.coordination.driver import BUDGET_SHARE, ProtocolContext
+from kvstore.cluster.coordination.driver import BUDGET_SHARE
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
 from kvstore.cluster.locks.waiters import MANAGER_CHECK_S, LockWaiter, WaiterAnnouncer
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.outcomes import (
     AcquireOutcome,
     LockBusy,
@@ -52,7 +51,7 @@ from kvstore.cluster.protocol.messages.locks import (
     WaiterEntry,
 )
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerResult, Respond
-from kvstore.cluster.runtime.tasks import Tasks, await_with_timer, set_result_once
+from kvstore.cluster.runtime.tasks import await_with_timer, set_result_once
 from kvstore.storage.keyspace import partition_of
 
 LEASE_USED_SHARE_MAX = 0.25
@@ -79,16 +78,16 @@ ProxyRequest = LockConfirm | LockOffer | CollectWaiters
 class LockProxy:
     """Sends the lock requests of this node's clients to the lock managers, and tracks the clients that are waiting."""
 
-    def __init__(self, context: ProtocolContext, topology: Callable[[], Topology], own_id: int, tasks: Tasks) -> None:
-        self._context = context
-        self._topology = topology
-        self._own_id = own_id
-        self._tasks = tasks
-        self._clock = context.clock
+    def __init__(self, services: NodeServices) -> None:
+        self._context = services.context
+        self._topology = services.topology
+        self._own_id = services.node_id
+        self._tasks = services.tasks
+        self._clock = services.context.clock
         self._waiters: dict[int, LockWaiter] = {}
         self._delivered: OrderedDict[int, int] = OrderedDict()
         """The fencing token with which each recent waiting client got its lock, by waiter number."""
-        self._last_number = context.random.getrandbits(NUMBER_BITS)
+        self._last_number = services.context.random.getrandbits(NUMBER_BITS)
         """The number that identifies the most recent lock waiter on this node.
 
         Numbering starts at random, because a lock manager may still have waiters from before this node restarted. Their
@@ -99,7 +98,7 @@ class LockProxy:
 
         Such a waiter may or may not have got its lock.
         """
-        self._announcer = WaiterAnnouncer(context, topology, self._waiters, tasks)
+        self._announcer = WaiterAnnouncer(services, self._waiters)
         self._closed_reason = ""
 
     def __len__(self) -> int:

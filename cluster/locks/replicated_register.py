@@ -12,10 +12,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.register import (
@@ -54,19 +53,14 @@ class ReplicatedRegisters:
     """Creates the ReplicatedRegister for a key, and holds the dependencies that all registers of a node share."""
 
     def __init__(
-        self,
-        context: ProtocolContext,
-        primary: Primary,
-        topology: Callable[[], Topology],
-        own_id: int,
-        read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
+        self, services: NodeServices, primary: Primary, read: Callable[[ReadRequest], Awaitable[ReadOutcome]]
     ) -> None:
         """Create the factory of replicated registers. `read` is the function with which this node reads a key."""
-        self.context = context
+        self.context = services.context
         self.primary = primary
         self.read = read
-        self.topology = topology
-        self._own_id = own_id
+        self.topology = services.topology
+        self._own_id = services.node_id
         self.has_stepped_down = False
         """True once this node is shutting down.
 

@@ -10,13 +10,12 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.locks.manager import LockManager
 from kvstore.cluster.locks.proxy import FIRST_REPLY_SHARE, LockProxy, ProxyRequest
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
@@ -42,7 +41,6 @@ from kvstore.cluster.protocol.messages.locks import (
     LockStep,
 )
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
-from kvstore.cluster.runtime.tasks import Tasks
 
 INSPECT_TIMEOUT_S = 0.5
 """How long to wait for a lock manager to report waiters and remaining leases. On timeout the status omits them."""
@@ -68,21 +66,17 @@ class ClusterLocks:
 
     def __init__(
         self,
-        context: ProtocolContext,
+        services: NodeServices,
         primary: Primary,
-        topology: Callable[[], Topology],
-        own_id: int,
-        tasks: Tasks,
-        *,
         read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
         page: Callable[[ListRequest], Awaitable[ListOutcome]],
     ) -> None:
-        self._context = context
-        self._topology = topology
+        self._context = services.context
+        self._topology = services.topology
         self._page = page
-        self.registers = ReplicatedRegisters(context, primary, topology, own_id, read)
-        self.proxy = LockProxy(context, topology, own_id, tasks)
-        self.manager = LockManager(self.registers, tasks)
+        self.registers = ReplicatedRegisters(services, primary, read)
+        self.proxy = LockProxy(services)
+        self.manager = LockManager(self.registers, services.tasks)
 
     def handle(
         self, request: LockPeerRequest, age_ms: int, rejection_reason: str | None, respond: Respond, token: int

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 
-from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.locks.outcomes import (
     WaiterConnection,
 )
@@ -23,7 +22,7 @@ from kvstore.cluster.protocol.messages.locks import (
     WaiterEntry,
 )
 from kvstore.cluster.protocol.messages.replication import PeerResult
-from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+from kvstore.cluster.runtime.tasks import set_result_once
 
 MANAGER_CHECK_S = 0.1
 """How often a lock proxy checks whether the lock manager that it is waiting for has changed or failed."""
@@ -68,19 +67,13 @@ class LockWaiter:
 class WaiterAnnouncer:
     """Registers a node's waiting clients with the current lock managers, which keep their queues only in memory."""
 
-    def __init__(
-        self,
-        context: ProtocolContext,
-        topology: Callable[[], Topology],
-        waiters: Mapping[int, LockWaiter],
-        tasks: Tasks,
-    ) -> None:
+    def __init__(self, services: NodeServices, waiters: Mapping[int, LockWaiter]) -> None:
         """Create the announcer. `waiters` is the lock proxy's live table of waiters, by waiter number."""
-        self._context = context
-        self._topology = topology
+        self._context = services.context
+        self._topology = services.topology
         self._waiters = waiters
-        self._tasks = tasks
-        self._clock = context.clock
+        self._tasks = services.tasks
+        self._clock = services.context.clock
         self._task: asyncio.Task[None] | None = None
 
     def ensure_running(self) -> None:

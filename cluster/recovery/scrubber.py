@@ -13,9 +13,9 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.runtime.traffic import TrafficMeter
-from kvstore.storage.engine import CorruptRow, StorageEngine, StorageError
+from kvstore.storage.engine import CorruptRow, StorageError
 
 STEP_ROWS = 250
 """The number of rows that the scrub reads in one batch."""
@@ -40,15 +40,14 @@ class Scrubber:
 
     def __init__(
         self,
-        engine: StorageEngine,
-        clock: Clock,
+        services: NodeServices,
         traffic: TrafficMeter,
         period_s: float,
         on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]],
     ) -> None:
         """Set up the scrubber. `on_corrupt` receives the corrupt rows, and is awaited before the sweep continues."""
-        self._engine = engine
-        self._clock = clock
+        self._engine = services.engine
+        self._clock = services.context.clock
         self._traffic = traffic
         self._period_s = period_s
         self._on_corrupt = on_corrupt

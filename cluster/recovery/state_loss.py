@@ -131,9 +131,7 @@ class StateLossDetector:
         self.source = RecoverySource(services)
         self.recovery = PartitionRecovery(services, self.rounds, self._on_recovered)
         self.quarantine = Quarantine(services, self.rounds, self.recovery, self.report_loss)
-        self.scrubber = Scrubber(
-            engine, services.context.clock, traffic, scrub_period_s, self.quarantine.handle_corrupt_rows
-        )
+        self.scrubber = Scrubber(services, traffic, scrub_period_s, self.quarantine.handle_corrupt_rows)
         self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
 
     @staticmethod

@@ -48,7 +48,6 @@ class AsyncRegistration:
             detail = f"Invalid ttl: a registered key needs at least {TTL_S_MIN:g} s. Nothing was sent."
             raise BadRequest(detail, code="bad-parameter", parameter="ttl")
         self.key = put.key
-        """The registered key."""
         self._open_store = opened
         self._put = put
         self._ttl_s = ttl_s
@@ -223,7 +222,6 @@ class Registration:
         self._run = run
         self._registration = registration
         self.key = registration.key
-        """The registered key."""
 
     @property
     def is_registered(self) -> bool:

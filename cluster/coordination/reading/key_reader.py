@@ -14,10 +14,11 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver, Submit
+from kvstore.cluster.coordination.driver import ProtocolDriver, Submit
 from kvstore.cluster.coordination.expiry import is_expired, needs_read_back, new_read_back
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
 from kvstore.cluster.coordination.reading.read_repair import ReadRepair
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
 from kvstore.cluster.model.intents import intent_of, txn_record_of
@@ -33,7 +34,6 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
 from kvstore.cluster.protocol.writes.retries import LoggedResult
-from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime import tasks
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
@@ -50,18 +50,16 @@ OUTCOME_LOOKUP_S = 0.25
 class KeyReader:
     """Chooses the replicas for each read of a single key, and turns their replies into the read's outcome."""
 
-    def __init__(
-        self, context: ProtocolContext, replica: Replica, topology: Callable[[], Topology], own_id: int, submit: Submit
-    ) -> None:
+    def __init__(self, services: NodeServices, submit: Submit) -> None:
         """Create the reader. `submit` is the function that sends a proposal to the primary of its key."""
-        self.context = context
-        self.own_id = own_id
-        self._replica = replica
-        self._topology = topology
+        self.context = services.context
+        self.own_id = services.node_id
+        self._replica = services.replica
+        self._topology = services.topology
         self._submit = submit
-        self._is_readable = context.peer_health.is_readable
+        self._is_readable = services.context.peer_health.is_readable
         self._rotation = 0
-        self._digest_reads = DigestReads(context)
+        self._digest_reads = DigestReads(services.context)
         self._reading_back: set[bytes] = set()
 
     async def read(self, request: ReadRequest) -> ReadOutcome:

@@ -21,10 +21,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.reading.page_builder import PageBuilder
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
 from kvstore.cluster.coordination.reading.range_reader import RangeReader
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
 from kvstore.cluster.model.requests import (
@@ -79,18 +79,13 @@ class _PageRead:
 
 class KeyLister:
     def __init__(
-        self,
-        context: ProtocolContext,
-        read: ReadFunction,
-        topology: Callable[[], Topology],
-        own_id: int,
-        announce_expiry: Callable[[int], Awaitable[None]],
+        self, services: NodeServices, read: ReadFunction, announce_expiry: Callable[[int], Awaitable[None]]
     ) -> None:
         """Create the lister. `announce_expiry(ms)` returns once the live members know that this time has passed."""
-        self._context = context
+        self._context = services.context
         self._read = read
-        self._topology = topology
-        self._ranges = RangeReader(context, own_id)
+        self._topology = services.topology
+        self._ranges = RangeReader(services.context, services.node_id)
         self._announce_expiry = announce_expiry
 
     async def page(self, request: ListRequest) -> ListOutcome:

@@ -5,17 +5,13 @@ Each metric is a callback that runs only when /metrics is scraped, so these metr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.runtime.clock import Clock
 from kvstore.server.http.backend import ClusterView
 from kvstore.server.metrics import Metrics
 from kvstore.server.stats.node_stats import NodeStats
-from kvstore.storage.engine import StorageEngine
-from kvstore.storage.group_commit import GroupCommit
 
 if TYPE_CHECKING:
     from kvstore.server.tls.port import PortTls
@@ -27,19 +23,12 @@ ValuesByLabel = Mapping[tuple[str, ...], float]
 class ClusterMetrics:
     """Exposes the state of a node's cluster components and database as Prometheus metrics."""
 
-    def __init__(
-        self,
-        cluster: ClusterNode,
-        engine: StorageEngine,
-        commits: GroupCommit,
-        topology: Callable[[], Topology],
-        clock: Clock,
-    ) -> None:
+    def __init__(self, cluster: ClusterNode) -> None:
         self._cluster = cluster
-        self._engine = engine
-        self._commits = commits
-        self._topology = topology
-        self._clock = clock
+        self._engine = cluster.services.engine
+        self._commits = cluster.services.commits
+        self._topology = cluster.services.topology
+        self._clock = cluster.services.context.clock
 
     def register(self, metrics: Metrics) -> None:
         """Register all gauges and counters of the cluster components and the database."""

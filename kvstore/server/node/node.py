@@ -210,12 +210,10 @@ class Node:
     def _start_monitoring(self, tls: Mapping[str, PortTls]) -> None:
         """Start collecting the node's statistics, and register its Prometheus metrics."""
         cluster = self._cluster
-        database = self.database
-        topology = self._state.topology
-        stats = NodeStats(cluster, database.commits, self._commit_timer, self._metrics, topology, self._config.data)
+        stats = NodeStats(cluster, self._commit_timer, self._metrics, self._config.data)
         cluster.attach_stats(stats.record_round_trip, stats.sample)
         self._tasks.spawn(stats.run(), "measure event loop lag")
-        ClusterMetrics(cluster, database.engine, database.commits, topology, self._clock).register(self._metrics)
+        ClusterMetrics(cluster).register(self._metrics)
         register_health(self._metrics, self._view, stats)
         register_tls(self._metrics, tls)
 

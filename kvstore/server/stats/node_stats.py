@@ -14,7 +14,6 @@ from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.metrics import VERSION, LatencySeries, Metrics, SeriesKey
@@ -28,7 +27,6 @@ from kvstore.server.stats.windows import (
     traffic_totals,
 )
 from kvstore.storage.engine import StorageError
-from kvstore.storage.group_commit import GroupCommit
 
 LAG_PROBE_INTERVALS_S = (0.017, 0.041, 0.023, 0.037, 0.029)
 """The successive sleep times of the task that measures event loop lag. They are irregular, so that periodic CPU
@@ -75,19 +73,11 @@ class CommitTimer:
 class NodeStats:
     """Collects the performance statistics of this node over a sliding window of a few seconds."""
 
-    def __init__(
-        self,
-        cluster: ClusterNode,
-        commits: GroupCommit,
-        commit_timer: CommitTimer,
-        metrics: Metrics,
-        topology: Callable[[], Topology],
-        data_directory: Path,
-    ) -> None:
+    def __init__(self, cluster: ClusterNode, commit_timer: CommitTimer, metrics: Metrics, data_directory: Path) -> None:
         self._cluster = cluster
-        self._commits = commits
+        self._commits = cluster.services.commits
         self._metrics = metrics
-        self._topology = topology
+        self._topology = cluster.services.topology
         now_s = cluster.context.clock.monotonic_s
         self._now_s = now_s
         self._started_s = now_s()
