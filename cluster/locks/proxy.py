@@ -231,11 +231,10 @@ class LockProxy:
         It is safe to call this method again when there is no reply. A repeated request never acquires the lock twice,
         and a lock that is granted too late is released.
         """
-        key = waiter.entry.key
         deadline_s = self._clock.monotonic_s() + timeout_s
         waiter.attempts += 1
         attempt = waiter.attempts
-        candidates = self._manager_candidates(key)
+        candidates = self._manager_candidates(waiter.entry.key)
         if isinstance(candidates, ReplicasUnavailable):
             waiter.finish(candidates)
             return

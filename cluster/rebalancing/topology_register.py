@@ -201,13 +201,12 @@ class TopologyRegister:
         return current
 
     def _proposer(self, topology: Topology, change: Compute | ReadBack, needed: int, above: int = NONE) -> Proposer:
-        ballots = self._context.ballots
         no_prepared_ballots = PreparedBallots(lambda _: None)
         return Proposer(
             _key_of(topology),
             change,
             majority=needed,
-            new_ballot=lambda low: ballots.next_ballot(max(low, above)),
+            new_ballot=lambda low: self._context.ballots.next_ballot(max(low, above)),
             prepared=no_prepared_ballots,
         )
 

@@ -156,14 +156,12 @@ class SnapshotPreimages:
     def handle(self, request: SnapshotRequest, respond: Respond, token: int) -> None:
         """Handle a snapshot request from a peer or from this node, and send the reply with `respond(token, reply)`."""
         name = request.snapshot
-        spawn = self._services.tasks.spawn
         store = self._stores.get(name)
-        health = self._services.health
         if isinstance(request, DropSnapshot):
             self._drop(name)
             self.saved_ms = self._services.context.ballots.now_ms() if request.is_saved else self.saved_ms
             respond(token, SnapshotAck())
-        elif reason := health.read_rejection():
+        elif reason := self._services.health.read_rejection():
             self._drop(name)
             respond(token, Unhealthy(reason))
         elif not isinstance(request, ResumeCommits) and request.epoch != self._services.topology().epoch:
@@ -174,7 +172,7 @@ class SnapshotPreimages:
             respond(token, SNAPSHOT_GONE)
         else:
             store.resumed.set()
-            spawn(self._serve(store, request, respond, token), "serve a snapshot request")
+            self._services.tasks.spawn(self._serve(store, request, respond, token), "serve a snapshot request")
 
     def _pause(self, name: str, respond: Respond, token: int) -> None:
         """Start a snapshot by pausing this node's disk commits, unless another snapshot has them paused.

@@ -113,13 +113,12 @@ class ExpiryTracker:
         """
         if time.monotonic() < self._next_poll_s:
             return []
-        call = self._call
         due_ms = self._call.now_ms() - GRACE_MS
         await self._scan(due_ms)
         due = {key: at for key, (end_ms, at) in self._pending.items() if end_ms <= due_ms and at <= position}
         # The watch may lag behind the engine. A value whose TTL was extended in time has a newer revision by now.
         stored = await map_concurrently(
-            lambda key: call.retry(self._current_revision, key), islice(due, LIST_LIMIT_MAX)
+            lambda key: self._call.retry(self._current_revision, key), islice(due, LIST_LIMIT_MAX)
         )
         for key in stored:
             del self._pending[key]

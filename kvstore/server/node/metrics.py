@@ -43,7 +43,6 @@ class ClusterMetrics:
         gauge = metrics.gauge
         cluster = self._cluster
         states = self._cluster.replica.states
-        clock_monitor = self._cluster.clock_monitor
         gauge(
             "kvstore_epoch",
             "The epoch of this node's topology. It increases with each step of a membership change.",
@@ -83,7 +82,7 @@ class ClusterMetrics:
         gauge(
             "kvstore_clock_refused",
             "1 if this node is excluded because its clock skew exceeds --clock-offset-max-s, otherwise 0.",
-            lambda: int(clock_monitor.is_skewed),
+            lambda: int(self._cluster.clock_monitor.is_skewed),
         )
         gauge(
             "kvstore_clock_offset_seconds",
@@ -236,7 +235,6 @@ class ClusterMetrics:
 
     def _register_repair_counters(self, metrics: Metrics) -> None:
         counter = metrics.counter
-        cluster = self._cluster
         totals = self._cluster.anti_entropy.stats.totals
         counter(
             "kvstore_anti_entropy_keys_differed",
@@ -271,7 +269,7 @@ class ClusterMetrics:
         counter(
             "kvstore_tombstones_purged",
             "The number of tombstones that have been permanently removed from this node's database.",
-            lambda: cluster.gc_participant.purged,
+            lambda: self._cluster.gc_participant.purged,
         )
 
     def _rejected_writes(self) -> ValuesByLabel:

@@ -243,10 +243,6 @@ class BackupWriter:
             self._file.close()
         self._partial.unlink(missing_ok=True)
 
-    def add(self, entry: SnapshotEntry) -> None:
-        """Append one entry to the backup. For many entries, add_block() is much faster."""
-        self.add_block([entry])
-
     def add_block(self, entries: Sequence[SnapshotEntry]) -> None:
         """Append entries to the backup. Each key must sort after all earlier keys, in byte order."""
         self.trailer.count(entries)

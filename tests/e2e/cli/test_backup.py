@@ -183,8 +183,8 @@ async def test_interrupted_restore_resumes_and_handles_versions_from_a_clock_tha
     ahead_ms = unix_ms_of(int(cli("delete", "k").json()["version"], 16)) + 3_600_000
     with BackupWriter(path, BackupHeader("ahead", ahead_ms)) as writer:
         for number in range(4_500):
-            writer.add(
-                SnapshotEntry(b"%05d" % number, ballot_of(ahead_ms, 0, 0), b"v", "text/plain", 0, {"job": ahead_ms})
+            writer.add_block(
+                [SnapshotEntry(b"%05d" % number, ballot_of(ahead_ms, 0, 0), b"v", "text/plain", 0, {"job": ahead_ms})]
             )
         backup = writer.finish()
     (tmp_path / "cut").write_bytes(path.read_bytes()[:-1])
@@ -230,8 +230,8 @@ def test_restore_rejects_a_cluster_whose_locks_were_used(single_node: ClusterHar
 
 def test_restore_that_fails_midway_reports_an_unknown_outcome(single_node: ClusterHarness, tmp_path: Path) -> None:
     with BackupWriter(tmp_path / "backup", BackupHeader("odd", 1)) as writer:
-        writer.add(SnapshotEntry(b"large", 1, bytes(1 << 20), "text/plain"))
-        writer.add(SnapshotEntry(b"no key \xff", 1, b"", "text/plain"))
+        writer.add_block([SnapshotEntry(b"large", 1, bytes(1 << 20), "text/plain")])
+        writer.add_block([SnapshotEntry(b"no key \xff", 1, b"", "text/plain")])
         writer.finish()
     result = Cli(single_node.endpoints)("restore", str(tmp_path / "backup"))
     assert (result.code, "may have only a part" in result.err) == (6, True), result.err
@@ -307,7 +307,7 @@ def test_backup_directory_limits_chains_keeps_data_after_an_empty_backup_and_rep
 def test_writer_removes_the_partial_file_of_a_killed_writer_but_not_of_a_running_one(tmp_path: Path) -> None:
     path = tmp_path / "backup[1]"
     with BackupWriter(path, BackupHeader("first", 1)) as first:
-        first.add(SnapshotEntry(b"k", 1, os.urandom(1 << 20)))
+        first.add_block([SnapshotEntry(b"k", 1, os.urandom(1 << 20))])
         (partial,) = tmp_path.iterdir()
         partial.with_suffix(".killed.partial").write_bytes(partial.read_bytes())
         with BackupWriter(path, BackupHeader("second", 2)):

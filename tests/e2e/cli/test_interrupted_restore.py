@@ -31,7 +31,7 @@ def call(cluster: ClusterHarness, name: str, method: str, path: str, **body: obj
 def backup_of_two_keys(path: Path) -> str:
     with BackupWriter(path, BackupHeader(path.name, 1)) as writer:
         for key in (b"a", b"b"):
-            writer.add(SnapshotEntry(key, 1, b"saved", "text/plain"))
+            writer.add_block([SnapshotEntry(key, 1, b"saved", "text/plain")])
         writer.finish()
     return str(path)
 
