@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
-import os
 import signal
 import sys
 from typing import Any
@@ -36,7 +34,6 @@ def run(config: NodeConfig) -> int:
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     return_large_blocks()
-    _use_batch_scheduling()
     raise_open_file_limit(config.connections_max)
     try:
         import uvloop  # noqa: PLC0415 - uvloop is not available on every platform
@@ -85,15 +82,3 @@ async def serve(config: NodeConfig) -> int:
     await node.stop()
     log.info("stopped")
     return 0
-
-
-def _use_batch_scheduling() -> None:
-    """Set Linux's SCHED_BATCH policy, so that this process does not preempt another whenever a message arrives.
-
-    When nodes share a machine, each socket write would otherwise switch from the sender to the receiver, which would
-    handle only that message. With batch scheduling the receiver runs after the sender has finished, and handles all
-    messages together. If a core is idle, the receiver still runs at once.
-    """
-    if hasattr(os, "SCHED_BATCH"):
-        with contextlib.suppress(OSError):  # This is only an optimization, and some sandboxes forbid it.
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from threading import Barrier
 from typing import TypeVar
 
@@ -43,14 +41,6 @@ def run_concurrently(cluster: ClusterHarness, count: int, work: Callable[[int, C
 
     with ThreadPoolExecutor(count) as pool:
         return list(pool.map(run, range(count)))
-
-
-@pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="SCHED_BATCH exists only on Linux")
-def test_all_node_threads_use_batch_scheduling(cluster3: ClusterHarness) -> None:
-    """Batch scheduling keeps nodes on one machine from preempting each other for every message."""
-    for name in cluster3.names:
-        threads = [int(thread.name) for thread in Path(f"/proc/{cluster3.pid(name)}/task").iterdir()]
-        assert {os.sched_getscheduler(thread) for thread in threads} == {os.SCHED_BATCH}
 
 
 @pytest.mark.parametrize("keys", [1, 3])
