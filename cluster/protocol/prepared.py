@@ -122,11 +122,6 @@ class PreparedBallots:
             return None
         return PreparedBallot(entry[0], record)
 
-    def discard_all(self, keys: Iterable[bytes]) -> None:
-        """Discard the prepared ballots for these keys, if there are any."""
-        for key in self._ballots.keys() & keys:
-            del self._ballots[key]
-
     def clear(self) -> None:
         """Discard all prepared ballots. This is required whenever a key's replicas change."""
         self._ballots.clear()

@@ -56,28 +56,13 @@ class ContentionTracker:
     def is_uncontended(self, partition: int, state: ReplicaState | None) -> bool:
         """Return True if no other node seems to write a key. `state` is the key's cached state in the local replica."""
         now_s = self._now_s()
-        self._note_weak_accepts(partition, now_s)
-        if now_s < self._other_proposers_until_s or now_s < self._weak_writers_until_s[partition]:
-            return False
-        return state is None or self.was_last_proposer(state)
-
-    def is_quiet(self) -> bool:
-        """Return True if there is no recent sign of another writer in any partition."""
-        now_s = self._now_s()
-        if self._weak_accepts != self._seen_weak_accepts:
-            for partition in range(len(self._weak_accepts)):
-                self._note_weak_accepts(partition, now_s)
-        return now_s >= max(self._other_proposers_until_s, *self._weak_writers_until_s)
-
-    def was_last_proposer(self, state: ReplicaState) -> bool:
-        """Return True if the highest ballot that a key has seen is this node's, or if the key has seen none."""
-        highest = state.promised  # A replica's promise is never below the ballot of its record.
-        return highest == NONE or node_id_of(highest) == self._own_id
-
-    def _note_weak_accepts(self, partition: int, now_s: float) -> None:
         if (count := self._weak_accepts[partition]) != self._seen_weak_accepts[partition]:
             self._seen_weak_accepts[partition] = count
             self._weak_writers_until_s[partition] = now_s + QUIET_PERIOD_S
+        if now_s < self._other_proposers_until_s or now_s < self._weak_writers_until_s[partition]:
+            return False
+        # A replica's promise is never below the ballot of its record, so it names the key's last proposer.
+        return state is None or state.promised == NONE or node_id_of(state.promised) == self._own_id
 
 
 class WeakWriteAnnouncer:

@@ -6,7 +6,6 @@ one proposal per key at a time, because two concurrent proposals would use the s
 
 Writes that start in the same event loop iteration share their messages (see rounds.py). Each takes one of these paths:
 
-    plain puts of a bulk job, and no other writer ...... an accept round under a fresh ballot
     a ballot is prepared and the change applies ........ an accept round
     no ballot is prepared, and the change is a plain put:
         no other writer is seen (contention.py) ........ an accept round under a fresh ballot
@@ -59,6 +58,8 @@ from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
+BULK_WRITES_MIN = 16
+"""The puts of a batch of this size prepare no ballots, which would make a later weak write wait for a majority."""
 KEY_FROM_THE_FUTURE = "the timestamp in the request's idempotency key is ahead of this node's clock"
 PREPARES_MAX = 512
 """The limit on keys in one Paxos prepare message. A replica may have to load every key from disk before it can reply.
@@ -185,13 +186,9 @@ class Primary:
         """Start writes that have the same replicas, each with as few Paxos round trips as is safe."""
         available = vote_counter(writes, topology)(alive)
         if available < topology.n:
-            # This also sends every write to _propose_each(), so _propose_bulk() need not check for a quorum.
             self.contention.note_other_proposer()
-        bulk_writes, others = self._rules.split_bulk_puts(self._startable(writes), self.queues)
-        if bulk_writes:
-            self._propose_bulk(bulk_writes, alive, topology)
-        if others:
-            self._propose_each(others, alive, available, topology)
+        if startable := self._startable(writes):
+            self._propose_each(startable, alive, available, topology)
 
     def _propose_each(self, writes: list[PendingWrite], alive: list[int], available: int, topology: Topology) -> None:
         """Choose the shortest safe path for each write. `available` is the number of votes that `alive` can give."""
@@ -229,7 +226,8 @@ class Primary:
                 accepts.append(accept)
                 accept_writes.append(proposed)
             elif may_skip_prepare(key, write.change, ballot, topology):
-                unprepared_accepts.append(accept_after_promises(key, write.change, ballot, next_ballot))  # type: ignore[arg-type]
+                to_prepare = next_ballot if len(write.batch.changes) < BULK_WRITES_MIN else NONE
+                unprepared_accepts.append(accept_after_promises(key, write.change, ballot, to_prepare))  # type: ignore[arg-type]
                 unprepared_writes.append(write)
             elif is_plain_put(write.change):
                 prepares.append(Prepare(key, ballot))
@@ -244,20 +242,6 @@ class Primary:
         self.send_accepts(unprepared_accepts, unprepared_writes, alive, topology)
         self._send_prepares(prepares, prepare_writes, alive, topology, compares=False)
         self._send_prepares(comparing_prepares, comparing_writes, alive, topology, compares=True)
-
-    def _propose_bulk(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
-        """Send the accepts of a bulk job's puts under fresh ballots, and prepare no ballots for their next writes.
-
-        Most of these keys are not written again soon. Fresh ballots also keep the tombstones of a prefix delete
-        together in the replicas' index of purgeable rows, which is ordered by time.
-        """
-        ballots = self.context.ballots.next_ballots(len(writes))
-        accepts = [
-            accept_after_promises(write.key, write.change, ballot, NONE)  # type: ignore[arg-type]
-            for write, ballot in zip(writes, ballots, strict=True)
-        ]
-        self.prepared.discard_all([write.key for write in writes])
-        self.send_accepts(accepts, writes, alive, topology)
 
     def _send_prepares(
         self,

@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.coordination.writing import fast_path_rules
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
@@ -98,29 +97,16 @@ async def test_each_batch_of_prepared_keys_takes_one_message_per_replica() -> No
         assert all(cluster.values_on_disk(key).count(value) >= 2 for key in keys)
 
 
-async def test_bulk_puts_use_fresh_ballots_and_prepare_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, keys = await with_prepared_keys()
-    monkeypatch.setattr(fast_path_rules, "BULK_WRITES_MIN", COUNT)
+async def test_large_batch_of_new_keys_prepares_no_ballots() -> None:
+    cluster = await form_cluster()
     await asyncio.sleep(QUIET_PERIOD_S + 1)
-    promised = max(cluster.nodes[0].replica.peek(key).promised for key in keys)
     recorded = record_requests(cluster)
-    outcomes = await put_batch(cluster, keys, b"bulk")
-    assert [type(request) for _, request in recorded] == [AcceptMany] * 2
+    await put_batch(cluster, MANY_KEYS[:100], b"bulk")
     assert {accept.next_ballot for accept in batched_accepts(recorded)} == {NONE}
-    assert all(outcome.version > promised for outcome in outcomes.values())
-
-    # The ballots that were prepared before the bulk job are outdated, so a conditional write must prepare again.
-    recorded.clear()
-    condition = Condition(ConditionKind.IF_VERSION, outcomes[0].version)
-    conditional = start_batch(cluster, keys[:1], b"next", condition=condition)
-    await asyncio.sleep(1)
-    assert isinstance(conditional[0], WriteOk)
-    assert isinstance(recorded[0][1], PrepareMany)
 
 
-async def test_bulk_puts_that_wait_for_the_same_keys_share_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batches_that_wait_for_the_same_keys_share_proposals() -> None:
     cluster, keys = await with_new_keys()
-    monkeypatch.setattr(fast_path_rules, "BULK_WRITES_MIN", COUNT)
     await asyncio.sleep(QUIET_PERIOD_S + 1)
     recorded = record_requests(cluster)
     batches = await asyncio.gather(*(put_batch(cluster, keys, b"%d" % number) for number in range(30)))
@@ -128,13 +114,12 @@ async def test_bulk_puts_that_wait_for_the_same_keys_share_proposals(monkeypatch
     assert len(batched_accepts(recorded)) <= 2 * 4 * COUNT  # Each of two peers gets at most four rounds.
 
 
-async def test_bulk_puts_prepare_first_while_another_node_sends_weak_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batch_prepares_first_while_another_node_sends_weak_writes() -> None:
     cluster, keys = await with_new_keys()
-    monkeypatch.setattr(fast_path_rules, "BULK_WRITES_MIN", 2)
     await asyncio.sleep(QUIET_PERIOD_S + 1)
     await cluster.nodes[1].write(WriteRequest(keys[0], b"weak", "", Level.WEAK, 3, 5.0))
     recorded = record_requests(cluster)
-    await put_batch(cluster, keys, b"bulk")
+    await put_batch(cluster, keys, b"strong")
     prepares = [request for _, request in recorded if isinstance(request, PrepareMany)]
     assert keys[0] in {prepare.key for prepare in prepares[0].prepares}
     assert NONE not in {accept.next_ballot for accept in batched_accepts(recorded)}
