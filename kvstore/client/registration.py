@@ -48,6 +48,7 @@ class AsyncRegistration:
             detail = f"Invalid ttl: a registered key needs at least {TTL_S_MIN:g} s. Nothing was sent."
             raise BadRequest(detail, code="bad-parameter", parameter="ttl")
         self.key = put.key
+        """The key that exists for as long as this process keeps renewing it."""
         self._open_store = opened
         self._put = put
         self._ttl_s = ttl_s
@@ -222,6 +223,7 @@ class Registration:
         self._run = run
         self._registration = registration
         self.key = registration.key
+        """The key that exists for as long as this process keeps renewing it."""
 
     @property
     def is_registered(self) -> bool:

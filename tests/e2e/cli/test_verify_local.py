@@ -32,6 +32,7 @@ def valid_run(directory: Path, time: str, faults: str) -> Any:
     return report
 
 
+@pytest.mark.extended
 def test_run_with_a_killed_node_is_valid(tmp_path: Path) -> None:
     assert {fault["fault"] for fault in valid_run(tmp_path, "4s", "kill")["faults"] if fault["acted"]} == {"kill"}
 

@@ -56,6 +56,7 @@ def test_atomic_operations_keep_the_ttl_and_touch_replaces_it(send: Send) -> Non
     assert (send("POST touch/t").status, send("POST touch/absent?ttl=1s").status) == (400, 404)
 
 
+@pytest.mark.extended
 def test_concurrent_atomic_operations_are_each_applied_once(send: Send) -> None:
     def apply_operations(number: int) -> tuple[Any, Any]:
         idempotency = [{"Idempotency-Key": f"{kind}{number}"} if number % 4 else {} for kind in "abc"]

@@ -142,6 +142,7 @@ def test_clock_jump_within_the_allowed_skew_causes_no_error_and_no_data_loss(
         check_weak(clients["n2"], history)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("restart_all", [False, True], ids=["no restart", "all nodes restart"])
 def test_writes_acknowledged_with_a_wrong_clock_stay_readable_and_can_be_overwritten(
     tmp_path: Path, restart_all: bool

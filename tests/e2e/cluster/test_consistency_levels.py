@@ -43,6 +43,7 @@ def run_concurrently(cluster: ClusterHarness, count: int, work: Callable[[int, C
         return list(pool.map(run, range(count)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("keys", [1, 3])
 def test_healthy_cluster_serves_any_mix_of_levels_without_errors(
     cluster3: ClusterHarness, clients: dict[str, Client], keys: int

@@ -16,6 +16,7 @@ LIMIT_S = 120.0
 """A timeout that only catches a hang. `make convergence` measures how fast replicas converge."""
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(400)
 def test_replicas_converge_without_reads_after_a_node_outage(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
@@ -24,6 +25,7 @@ def test_replicas_converge_without_reads_after_a_node_outage(tmp_path: Path) -> 
     assert 0 < result.live < result.keys, "there must be both values and tombstones"
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(400)
 def test_replicas_converge_without_reads_after_a_network_partition(tmp_path: Path) -> None:
     with ProxiedCluster(tmp_path) as cluster:

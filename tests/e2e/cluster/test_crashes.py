@@ -30,6 +30,7 @@ def test_strong_requests_succeed_while_one_of_three_nodes_is_down(
     wait_all_alive(clients)
 
 
+@pytest.mark.extended
 def test_no_write_at_any_level_is_lost_when_nodes_crash_one_at_a_time(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:

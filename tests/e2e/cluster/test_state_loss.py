@@ -171,6 +171,7 @@ def test_node_detects_an_outdated_copy_of_its_data_directory_and_recovers(
     check_n3_votes(cluster, dataset)
 
 
+@pytest.mark.extended
 def test_outdated_node_waits_for_the_only_peer_that_can_detect_the_loss(
     cluster: ClusterHarness, dataset: Dataset, tmp_path: Path
 ) -> None:
@@ -218,6 +219,7 @@ def test_normal_restart_is_not_treated_as_state_loss(cluster: ClusterHarness, da
 # -- flipped bits --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_node_recovers_from_a_flipped_bit_in_the_write_ahead_log(cluster: ClusterHarness, dataset: Dataset) -> None:
     """SQLite silently drops the rest of its write-ahead log, which contains acknowledged commits."""
     cluster.kill("n3")
@@ -374,6 +376,7 @@ def check_database_is_replaced(cluster: ClusterHarness, dataset: Dataset) -> Non
     check_n3_votes(cluster, dataset)
 
 
+@pytest.mark.extended
 def test_commit_that_hits_a_malformed_page_marks_the_database_for_replacement(
     cluster: ClusterHarness, dataset: Dataset
 ) -> None:
@@ -391,6 +394,7 @@ def test_commit_that_hits_a_malformed_page_marks_the_database_for_replacement(
     check_database_is_replaced(cluster, dataset)
 
 
+@pytest.mark.extended
 def test_malformed_page_found_by_the_scrubber_marks_the_database_for_replacement(
     cluster: ClusterHarness, dataset: Dataset
 ) -> None:

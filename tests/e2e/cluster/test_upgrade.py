@@ -30,6 +30,7 @@ def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
         yield mixed
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_upgrade_can_be_rolled_back_until_the_first_membership_change(cluster: MixedCluster) -> None:
     before = write_every_kind(cluster)
@@ -81,6 +82,7 @@ def test_upgrade_can_be_rolled_back_until_the_first_membership_change(cluster: M
     load.assert_nothing_is_lost()
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_path: Path) -> None:
     source = unpack_release(BEFORE_REQUEST_IDS, tmp_path)

@@ -36,6 +36,7 @@ def test_touch_does_not_restore_a_value_that_was_replaced_on_a_stopped_node(tmp_
         wait_until(lambda: client.get("deleted") is None, "the weak delete to be merged")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("operation", ["touch", "append", "swap", "transaction"])
 async def test_weak_write_on_a_majority_survives_a_concurrent_atomic_operation(
     cluster3: ClusterHarness, operation: str

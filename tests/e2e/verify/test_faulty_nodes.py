@@ -85,6 +85,7 @@ async def test_each_injected_bug_fails_its_check(
     assert check in {finding.check for finding in await findings_for(node, bug, workload, tmp_path)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("bug", "workload", "message"),
     [

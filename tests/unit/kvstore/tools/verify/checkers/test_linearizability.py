@@ -104,6 +104,7 @@ def test_search_agrees_with_brute_force_on_highly_concurrent_histories(checked: 
     assert is_linearizable(checked) is has_order(checked.operations)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("unknown", [0.0, 0.05])
 @pytest.mark.parametrize(("values", "versions"), [(3, True), (1000, False), (1000, True)])
 def test_large_concurrent_history_is_checked_within_the_step_budget(
