@@ -48,6 +48,7 @@ from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, Tombsto
 from kvstore.cluster.repair.tombstone_gc.participant import GcParticipant
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
+from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
@@ -164,22 +165,12 @@ class NodeComponents(ABC):
         self.trees = HashTrees(self._topology().partitions, self._engine.leaves)
         self._engine.expect_range_slices(slices_of_digests(self._topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self._engine.metadata)
-        self.replica = Replica(
-            self._engine,
-            self._commits,
-            self.ballots,
-            self._tasks,
-            cache_bytes_max=cache_bytes_max,
-            trees=self.trees,
-            watermarks=self.watermarks,
-            health=self.health,
-            on_displaced=self._on_displaced,
-        )
+        states = KeyStates(self._commits, self.trees, self.watermarks, cache_bytes_max, self._on_displaced)
+        self.replica = Replica(self._engine, states, self.ballots, self._tasks, self.health)
 
     def _build_context(self, random: Random, recorder: WaitRecorder) -> None:
         epoch = self._topology().epoch
         self.context = ProtocolContext(self._transport, self.ballots, self._clock, random, self.peer_health, epoch)
-        self.tracer = Tracer(self.context, recorder, self._topology, self.node_id)
         self.services = NodeServices(
             self.context,
             self.replica,
@@ -192,6 +183,7 @@ class NodeComponents(ABC):
             self._topology,
             self.node_id,
         )
+        self.tracer = Tracer(self.services, recorder)
 
     def _build_primary(self) -> None:
         self.prepared = PreparedBallots(self.replica.peek, self._prepared_expired_up_to)
@@ -204,43 +196,24 @@ class NodeComponents(ABC):
             watermark_of=self._watermark_of,
             known_state=self.replica.peek_or_new,
         )
-        self.primary = Primary(
-            self.context,
-            self.prepared,
-            self._topology,
-            self._contention,
-            rules,
-            clock_offset_max_s=self._clock_offset_max_s,
-        )
-        self.forward_handler = ForwardHandler(self.primary, self.health, self._topology, self.node_id, self._clock)
+        self.primary = Primary(self.services, self._contention, rules, self._clock_offset_max_s)
+        self.forward_handler = ForwardHandler(self.services, self.primary)
 
     def _build_weak_writes(self, hints_bytes_max: int) -> None:
-        self.displaced_writes = DisplacedWrites(
-            self.context, self._topology, self._commits.drop_displaced, self._on_undelivered_write
-        )
+        self.displaced_writes = DisplacedWrites(self.services, self._on_undelivered_write)
         self.hints = HintedHandoff(
             self.services,
             displaced_usage=lambda: (len(self.displaced_writes), self.displaced_writes.size_bytes),
             on_added=self._on_undelivered_write,
             bytes_max=hints_bytes_max,
         )
-        self.weak_writer = WeakWriter(
-            self.context,
-            self.replica,
-            self._topology,
-            self.node_id,
-            hints=self.hints,
-            store_displaced=self.replica.states.store_displaced,
-            clock_offset_max_s=self._clock_offset_max_s,
-        )
+        self.weak_writer = WeakWriter(self.services, self.hints, self._clock_offset_max_s)
 
     def _build_coordinator(self) -> None:
         coordinator = Coordinator(self.services, self.weak_writer, self.primary)
         self.coordinator = coordinator
         self.context.route_changes_through(coordinator.submit_one)
-        self.primary_handoff = PrimaryHandoff(
-            self.context, self.primary, coordinator.submit, self._topology, self.node_id, self._tasks
-        )
+        self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
         # These entry points are bound methods instead of wrappers, which saves one call per request.
         self.page = KeyLister(self.services, coordinator.read, self._announce_expiry).page
         self.write = coordinator.write

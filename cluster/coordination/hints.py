@@ -59,9 +59,6 @@ MERGED = -1
 """A placeholder for a hint's target node id. It means that the hint's write must be proposed through the key's primary
 instead of being sent to one replica. The placeholder is never stored on disk.
 """
-StoreDisplaced = Callable[[bytes, Record, Callable[[], None]], None]
-"""A function (key, record, on_stored) that saves a rejected weak write for a later retry, and then calls `on_stored`.
-"""
 log = structlog.get_logger()
 
 

@@ -41,18 +41,15 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.protocol.prepared import summary_of
 from kvstore.cluster.protocol.writes.fast_path import is_plain_promise
 from kvstore.cluster.replica.barriers import Barriers
-from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.record_cache import CacheEntry
 from kvstore.cluster.replica.state_restorer import StateRestorer
 from kvstore.cluster.replica.states import KeyStates, StateChange
-from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageEngine, StorageError
-from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.ranges import RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 
@@ -63,35 +60,20 @@ class Replica:
     """Stores this node's share of the keys, and acts as the Paxos acceptor for them."""
 
     def __init__(
-        self,
-        engine: StorageEngine,
-        commits: GroupCommit,
-        clock: BallotClock,
-        tasks: Tasks,
-        *,
-        cache_bytes_max: int,
-        trees: HashTrees,
-        watermarks: PartitionWatermarks,
-        health: NodeHealth,
-        on_displaced: Callable[[bytes, Record], None],
+        self, engine: StorageEngine, states: KeyStates, clock: BallotClock, tasks: Tasks, health: NodeHealth
     ) -> None:
-        """Create the replica.
-
-        `on_displaced(key, record)` is called after an overwritten weak write has been saved on disk to be proposed
-        again.
-        """
         self._health = health
         self._engine = engine
-        self._commits = commits
+        self._commits = states.commits
         self._clock = clock
-        self._trees = trees
+        self._trees = states.trees
         self._acceptor = Acceptor()
         self.barriers = Barriers()
         """The barriers that guard old records against late writes while tombstones are garbage-collected."""
-        self.states = KeyStates(commits, trees, watermarks, cache_bytes_max, on_displaced)
+        self.states = states
         self._cache = self.states.cache
         self._loader = RecordLoader(engine, self.states, tasks, self.handle)
-        self.weak_accepts = [0] * trees.partitions
+        self.weak_accepts = [0] * states.trees.partitions
         """For each partition, the number of writes at a weak consistency level that this replica has received."""
         self.partitions = PartitionOperations(engine, clock, self.states, self._loader)
         self.restorer = StateRestorer(engine, tasks, self.states, self._loader, self.barriers, self._acceptor)

@@ -11,11 +11,9 @@ class Clock(Protocol):
 
     def wall_ms(self) -> int:
         """Return the Unix time in milliseconds."""
-        ...
 
     def monotonic_s(self) -> float:
         """Return the seconds since an arbitrary moment that is fixed for the life of the process."""
-        ...
 
 
 class SystemClock:

@@ -7,12 +7,11 @@ receiver spent on it. Only the split of that time between the two directions is 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from math import inf
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.span_recorder import (
     COMMIT,
     FORWARD,
@@ -24,7 +23,6 @@ from kvstore.cluster.link.span_recorder import (
     WaitRecorder,
 )
 from kvstore.cluster.link.transport import send_request
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.protocol.messages.traces import (
     FETCH_SPANS_TIMEOUT_S,
@@ -49,14 +47,12 @@ WAITS_MAX = 12
 class Tracer:
     """Builds request traces on one node. Span times are milliseconds on this node's monotonic clock."""
 
-    def __init__(
-        self, context: ProtocolContext, recorder: WaitRecorder, topology: Callable[[], Topology], own_id: int
-    ) -> None:
-        self._context = context
+    def __init__(self, services: NodeServices, recorder: WaitRecorder) -> None:
+        self._context = services.context
         self._recorder = recorder
-        self._topology = topology
-        self._own_id = own_id
-        self._now_s = context.clock.monotonic_s
+        self._topology = services.topology
+        self._own_id = services.node_id
+        self._now_s = services.context.clock.monotonic_s
 
     def record_stall(self, duration_s: float) -> None:
         """Record that this node's event loop was blocked or paused for the last `duration_s` seconds."""

@@ -101,7 +101,6 @@ class PrefetchingStore(Protocol):
         is_large: bool,
     ) -> ReceivedPage:
         """Read a page like Store.page(). With `is_large`, it may have LARGE_PAGE_FACTOR times `limit` entries."""
-        ...
 
 
 class Store(Protocol):
@@ -123,27 +122,21 @@ class Store(Protocol):
         The client calls open() again on a new loop if the previous loop has ended or belongs to a parent process. The
         store must then not use or wait for anything that belonged to the previous loop.
         """
-        ...
 
     async def close(self) -> None:
         """Close the store after the last call. Held locks are not released; their leases expire by themselves."""
-        ...
 
     async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
         """Return the value of a key, or None if the key does not exist."""
-        ...
 
     async def write(self, operation: values.Put | values.Delete, options: CallOptions) -> values.Written:
         """Put or delete one key. Deleting a key that does not exist succeeds."""
-        ...
 
     async def exists(self, key: str, options: CallOptions) -> bool:
         """Return True if the key has a value. The backend does not have to fetch the value."""
-        ...
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Run an atomic operation on one key, and return the result that its row in kvstore/api/operations.py names."""
-        ...
 
     async def txn(
         self, compare: Sequence[values.Compare], steps: Sequence[values.TxnStep], options: CallOptions
@@ -153,15 +146,12 @@ class Store(Protocol):
         Return one result per operation, of the same type that read(), write() or edit() returns. Raise ConditionFailed,
         which names the key, if a comparison or a condition fails.
         """
-        ...
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys that start with `prefix` and sort after the key `after`."""
-        ...
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys that start with `prefix` and sort after the key `after`."""
-        ...
 
     async def page(
         self,
@@ -177,7 +167,6 @@ class Store(Protocol):
 
         A page may be short or empty even though more pages follow. Only `next` tells whether it is the last one.
         """
-        ...
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes to the keys that start with `prefix`, without end.
@@ -187,7 +176,6 @@ class Store(Protocol):
         meantime. During an outage, the store keeps retrying and yields a batch with an `error` after each failed
         attempt.
         """
-        ...
 
     async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
         """Run independent operations, and return one result per operation, in order.
@@ -195,7 +183,6 @@ class Store(Protocol):
         A failed operation has its error in the list and does not affect the others. Operations on the same key take
         effect in the order given. The method raises only if it has no result for any operation.
         """
-        ...
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
@@ -206,41 +193,33 @@ class Store(Protocol):
         wait. If the call fails or is cancelled, the store releases any grant that the call may have caused, in the
         background.
         """
-        ...
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Restart the lease of a held lock. Raise LockLost if the caller's lock token no longer holds it."""
-        ...
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Release a held lock. Raise LockLost if the caller's lock token no longer holds it."""
-        ...
 
     async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
         """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any.
 
         A repeated call cannot remove a later holder. With no fencing tokens, the call only reports the holders.
         """
-        ...
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """Return the holders of a lock and the number of its waiters, or None if the lock is free."""
-        ...
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """Return all held locks whose names start with `prefix`, in byte order."""
-        ...
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
         """Propose a candidate in a vote, and return the vote's result. The first proposal wins permanently.
 
         `value` must be serializable as JSON.
         """
-        ...
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """Return the result of a vote, or None if no candidate has been proposed yet."""
-        ...
 
 
 class BlockingStore(Protocol):
@@ -255,7 +234,6 @@ class BlockingStore(Protocol):
 
     def close_blocking(self) -> None:
         """Close the connections that blocking calls have used. A second call has no effect."""
-        ...
 
 
 class DirectReads(Protocol):
@@ -267,7 +245,6 @@ class DirectReads(Protocol):
         Return UNSET if that is not possible or if anything fails. The caller then uses read(), which raises the proper
         error. Sessions, `at_least` and `newer_than` are not applied.
         """
-        ...
 
 
 StoreOpener = Callable[[], Awaitable[Store]]

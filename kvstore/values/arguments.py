@@ -46,4 +46,3 @@ class Fencing(Protocol):
     @property
     def fenced(self) -> Fence:
         """The lock's name and fencing token. Raises LockLost if the lock is no longer held."""
-        ...

@@ -12,6 +12,7 @@ import logging
 import os
 import signal
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -90,27 +91,19 @@ def run_command(options: CliOptions, /, *, command: tuple[str, ...], owner: str 
         return 128 + (lock_run.interrupted_by or signal.SIGINT)
 
 
+@dataclass
 class LockRun:
     """One execution of `lock run`, which acquires the lock, runs the user's command and releases the lock."""
 
-    def __init__(
-        self,
-        options: CliOptions,
-        command: Sequence[str],
-        owner: str,
-        *,
-        name: str,
-        ttl: float,
-        wait: float,
-        permits: int,
-    ) -> None:
-        self._options = options
-        self._command = command
-        self._owner = owner
-        self._name = name
-        self._ttl_s = ttl
-        self._wait_s = wait
-        self._permits = permits
+    options: CliOptions
+    command: Sequence[str]
+    owner: str
+    name: str
+    ttl: float
+    wait: float
+    permits: int
+
+    def __post_init__(self) -> None:
         self._process: CommandProcess | None = None
         self._has_command_exited = False
         self._acquiring_task: asyncio.Task[object] | None = None
@@ -136,12 +129,12 @@ class LockRun:
 
         self._acquiring_task = asyncio.current_task()
         blocked_signals = intercept_signals(self._on_signal)
-        async with AsyncClient(create_store(self._options)) as client:
-            lock = client.lock(self._name, ttl=self._ttl_s, wait=self._wait_s, owner=self._owner, permits=self._permits)
+        async with AsyncClient(create_store(self.options)) as client:
+            lock = client.lock(self.name, ttl=self.ttl, wait=self.wait, owner=self.owner, permits=self.permits)
             try:
                 await lock.acquire()
             except LockHeld as error:
-                raise lock_held_error(self._name, LOCK, error, self._wait_s) from error
+                raise lock_held_error(self.name, LOCK, error, self.wait) from error
             try:
                 code = await self._run_command(lock, blocked_signals)
             except BaseException:
@@ -156,11 +149,11 @@ class LockRun:
     async def _run_command(self, lock: AsyncLock, blocked_signals: Sequence[signal.Signals]) -> int:
         """Run the command and return its exit code. If the lock is lost, terminate it and raise CommandFailed."""
         loop = asyncio.get_running_loop()
-        grace_s = grace_period_s(self._ttl_s)
-        fence = lock.fence if self._permits == 1 else None
-        environment = command_environment(os.environ, self._options, self._name, fence)
+        grace_s = grace_period_s(self.ttl)
+        fence = lock.fence if self.permits == 1 else None
+        environment = command_environment(os.environ, self.options, self.name, fence)
         self._acquiring_task = None
-        process = await CommandProcess.start(self._command, environment, blocked_signals)
+        process = await CommandProcess.start(self.command, environment, blocked_signals)
         self._process = process
         for number in self._pending_signals:
             process.send_signal(number)
@@ -201,8 +194,8 @@ class LockRun:
             return False
         except KvstoreError as error:
             note(
-                f"kvstore: could not release the lock {escape_unprintable(self._name)!r}; "
-                f"it will be free when its lease expires, within {self._ttl_s:g} s: {error}"
+                f"kvstore: could not release the lock {escape_unprintable(self.name)!r}; "
+                f"it will be free when its lease expires, within {self.ttl:g} s: {error}"
             )
         return True
 
@@ -213,11 +206,11 @@ class LockRun:
         except LockLost as error:
             is_denied = isinstance(error.__cause__, NotAllowed)
             return escape_unprintable(error.detail), ExitCode.NOT_ALLOWED if is_denied else ExitCode.CONDITION_FAILED
-        reason = f"The lock {escape_unprintable(self._name)!r} could not be renewed, and its lease is about to expire."
+        reason = f"The lock {escape_unprintable(self.name)!r} could not be renewed, and its lease is about to expire."
         return reason, ExitCode.CONDITION_FAILED
 
     def _lock_lost_error(self, consequence: str, code: ExitCode = ExitCode.CONDITION_FAILED) -> CommandFailed:
-        return CommandFailed(f"the lock {escape_unprintable(self._name)!r} was lost: {consequence}", code)
+        return CommandFailed(f"the lock {escape_unprintable(self.name)!r} was lost: {consequence}", code)
 
 
 def grace_period_s(ttl_s: float) -> float:

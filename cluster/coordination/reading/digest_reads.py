@@ -31,11 +31,9 @@ class PendingRead(Protocol):
 
     def agreed(self, record: Record | None, other: int) -> None:
         """Complete the read, because the replica `other` holds the same record as this node."""
-        ...
 
     def start(self) -> None:
         """Continue the read without the fast path, because the other replica differs or did not reply."""
-        ...
 
 
 class DigestReads:

@@ -12,10 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.hints import stored_size
 from kvstore.cluster.coordination.pending_versions import PendingVersions
-from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
@@ -40,24 +39,11 @@ class DisplacedWrites:
     background.
     """
 
-    def __init__(
-        self,
-        context: ProtocolContext,
-        topology: Callable[[], Topology],
-        delete_from_disk: Callable[[bytes, int], object],
-        on_added: Callable[[int, int], None],
-    ) -> None:
-        """Create an empty collection of displaced writes, which are weak writes that must be proposed again.
-
-        Args:
-            context: The services that the node's reads and writes share.
-            topology: Returns the current topology.
-            delete_from_disk: Called with the key and version of a write that is no longer needed.
-            on_added: Called with the partition and version of each write that is added.
-        """
-        self._context = context
-        self._topology = topology
-        self._delete_from_disk = delete_from_disk
+    def __init__(self, services: NodeServices, on_added: Callable[[int, int], None]) -> None:
+        """`on_added` is called with the partition and version of each write that is added."""
+        self._context = services.context
+        self._topology = services.topology
+        self._delete_from_disk = services.commits.drop_displaced
         self.on_added = on_added
         self._records: dict[bytes, dict[int, Record]] = {}
         self._in_flight: set[bytes] = set()

@@ -37,7 +37,7 @@ class FastPathRules:
             watermark_of: Returns the highest GC watermark that any replica of a key may have.
             known_state: Returns a key's state in this node's replica, or None if that would need a disk read.
         """
-        self._prepared = prepared
+        self.prepared = prepared
         self._contention = contention
         self.unprepared = unprepared
         self.watermark_of = watermark_of
@@ -54,7 +54,7 @@ class FastPathRules:
         """Return True if the write may skip the Paxos prepare phase and use a ballot that no replica has promised."""
         if not is_unconditional_put(change):
             return False
-        own = self._prepared.own_state(key)
+        own = self.prepared.own_state(key)
         if not self._contention.is_uncontended(partition_of(key, topology.partitions), own):
             return False
         if (request := change.request_id) is None:  # type: ignore[attr-defined]

@@ -19,10 +19,9 @@ from msgspec.structs import replace
 
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, SLOW_REPLICA_S, HasDeadline, ProtocolContext
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.membership.health import NodeHealth
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
 from kvstore.cluster.model.intents import TransactionStep, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
@@ -41,7 +40,6 @@ from kvstore.cluster.protocol.messages.replication import (
     Unhealthy,
 )
 from kvstore.cluster.protocol.writes.retries import request_id_of
-from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.keyspace import slices_of
 
@@ -157,14 +155,12 @@ def _report_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, ChangeOut
 class ForwardHandler:
     """Admits and proposes the writes that other nodes forward to this node because it is the primary of their keys."""
 
-    def __init__(
-        self, primary: Primary, health: NodeHealth, topology: Callable[[], Topology], own_id: int, clock: Clock
-    ) -> None:
+    def __init__(self, services: NodeServices, primary: Primary) -> None:
         self._primary = primary
-        self._health = health
-        self._topology = topology
-        self._own_id = own_id
-        self._now_s = clock.monotonic_s
+        self._health = services.health
+        self._topology = services.topology
+        self._own_id = services.node_id
+        self._now_s = services.context.clock.monotonic_s
         self.admission = AdmissionController()
         self._is_closed = False
 

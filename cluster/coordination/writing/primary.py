@@ -27,7 +27,8 @@ from typing import cast
 
 import structlog
 
-from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
+from kvstore.cluster.coordination.driver import ProtocolDriver
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.cas_queue import CasQueues, cas_change_in
 from kvstore.cluster.coordination.writing.coalescing import (
@@ -50,7 +51,7 @@ from kvstore.cluster.model.intents import ResolveIntent, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import Accept, Change, ChangeOutcome, Prepare, PrepareMany
-from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
+from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.protocol.writes.fast_path import accept_after_promises, fast_path_accept
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
@@ -71,18 +72,11 @@ class Primary:
     """Queues and proposes the strong writes of the keys for which this node is the primary."""
 
     def __init__(
-        self,
-        context: ProtocolContext,
-        prepared: PreparedBallots,
-        topology: Callable[[], Topology],
-        contention: ContentionTracker,
-        rules: FastPathRules,
-        *,
-        clock_offset_max_s: float,
+        self, services: NodeServices, contention: ContentionTracker, rules: FastPathRules, clock_offset_max_s: float
     ) -> None:
-        self.context = context
-        self.prepared = prepared
-        self._topology = topology
+        self.context = context = services.context
+        self.prepared = rules.prepared
+        self._topology = topology = services.topology
         self.contention = contention
         self._rules = rules
         self._clock_offset_max_ms = int(clock_offset_max_s * 1000)

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Collection, Container
 from functools import partial
 
-from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.coordination.writing.forwarding import Resubmit
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -23,7 +23,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, RebalancingAck
 from kvstore.cluster.protocol.messages.replication import Respond
-from kvstore.cluster.runtime.tasks import Tasks, poll_until
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.keyspace import partition_of
 
 HOLD_S = 0.4
@@ -44,22 +44,14 @@ POLL_S = 0.002
 class PrimaryHandoff:
     """Holds back or redirects this node's strong writes while the node gains or loses the primary role."""
 
-    def __init__(
-        self,
-        context: ProtocolContext,
-        primary: Primary,
-        resubmit: Resubmit,
-        topology: Callable[[], Topology],
-        own_id: int,
-        tasks: Tasks,
-    ) -> None:
-        self._context = context
+    def __init__(self, services: NodeServices, primary: Primary, resubmit: Resubmit) -> None:
+        self._context = services.context
         self._primary = primary
         self._resubmit = resubmit
-        self._tasks = tasks
-        self._topology = topology
-        self._own_id = own_id
-        self._now_s = context.clock.monotonic_s
+        self._tasks = services.tasks
+        self._topology = services.topology
+        self._own_id = services.node_id
+        self._now_s = services.context.clock.monotonic_s
         self._holds: list[Container[int]] = []
         """The partitions whose writes are held back, with one set for each transfer of the primary role that is in
         progress.

@@ -22,8 +22,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import assert_never
 
-from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext, ProtocolDriver
-from kvstore.cluster.coordination.hints import HintedHandoff, StoreDisplaced
+from kvstore.cluster.coordination.driver import HasDeadline, ProtocolDriver
+from kvstore.cluster.coordination.hints import HintedHandoff
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.contention import WeakWriteAnnouncer
 from kvstore.cluster.coordination.writing.rounds import Round, TickBatch, split_accepts, vote_counter
@@ -39,7 +40,6 @@ from kvstore.cluster.protocol.writes.weak_write import (
     WriteBlocked,
     is_certainly_not_accepted,
 )
-from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
@@ -58,28 +58,18 @@ HINT_STORAGE_FULL = (
 class WeakWriter:
     """Starts and tracks the weak and eventual writes that this node coordinates."""
 
-    def __init__(
-        self,
-        context: ProtocolContext,
-        replica: Replica,
-        topology: Callable[[], Topology],
-        own_id: int,
-        *,
-        hints: HintedHandoff,
-        store_displaced: StoreDisplaced,
-        clock_offset_max_s: float,
-    ) -> None:
-        self.context = context
-        self._replica = replica
-        self._topology = topology
-        self.own_id = own_id
+    def __init__(self, services: NodeServices, hints: HintedHandoff, clock_offset_max_s: float) -> None:
+        self.context = services.context
+        self._replica = services.replica
+        self._topology = services.topology
+        self.own_id = services.node_id
         self.hints = hints
-        self.store_displaced = store_displaced
+        self.store_displaced = services.replica.states.store_displaced
         self._clock_offset_max_s = clock_offset_max_s
         self.in_flight: dict[int, bytes] = {}
         """The key of each running weak write, by version. Such a write may so far exist only in this node's memory."""
-        self._announcer = WeakWriteAnnouncer(context, topology().partitions)
-        self._tick_batch = TickBatch(context, topology, self._start)
+        self._announcer = WeakWriteAnnouncer(self.context, self._topology().partitions)
+        self._tick_batch = TickBatch(self.context, self._topology, self._start)
 
     @property
     def may_hold_only_copy(self) -> bool:

@@ -136,14 +136,12 @@ class Engine(Protocol):
             NoNodeReachable: No member accepts a connection.
             NotAllowed: The store rejected the login.
         """
-        ...
 
     async def close(self) -> None:
         """Close all connections to the store.
 
         This is the last call. The client skips it if the engine's event loop has ended or belongs to a parent process.
         """
-        ...
 
     async def read(self, keys: Sequence[bytes], *, is_strong: bool = True, at: int = 0) -> Found:
         """Read several keys at a single revision.
@@ -159,7 +157,6 @@ class Engine(Protocol):
         Raises:
             Compacted: The store no longer has the revision `at`.
         """
-        ...
 
     async def scan(
         self, first: bytes, end: bytes, limit: int, *, is_strong: bool = True, at: int = 0, with_values: bool = True
@@ -182,7 +179,6 @@ class Engine(Protocol):
         Raises:
             Compacted: The store no longer has the revision `at`.
         """
-        ...
 
     async def commit(self, expected: Mapping[bytes, int], writes: Sequence[Write]) -> int | None:
         """Apply all writes atomically and durably at one new revision, if some keys still have the expected revisions.
@@ -198,7 +194,6 @@ class Engine(Protocol):
             TooLarge: The commit exceeds a limit of the store. The client then splits a batch in two.
             OutcomeUnknown: The commit may or may not have been applied.
         """
-        ...
 
     def changes(self, first: bytes, end: bytes, after: int) -> AsyncGenerator[list[Change]]:
         """Stream every change to a range of keys after a given revision, in order and without end.
@@ -219,7 +214,6 @@ class Engine(Protocol):
         Raises:
             Compacted: The store no longer has all changes after the revision `after`.
         """
-        ...
 
     async def lease(self, ttl_s: float) -> Lease:
         """Create a new lease.
@@ -230,7 +224,6 @@ class Engine(Protocol):
         Returns:
             A lease with the shortest duration that the store supports and that is at least `ttl_s`.
         """
-        ...
 
     async def renew(self, lease: int) -> bool:
         """Restart the countdown of a lease from its full duration.
@@ -241,7 +234,6 @@ class Engine(Protocol):
         Returns:
             True if the lease was renewed, and False if it had already ended.
         """
-        ...
 
     async def revoke(self, lease: int) -> None:
         """End a lease now, which deletes the keys attached to it. Revoking a lease that has already ended succeeds.
@@ -249,7 +241,6 @@ class Engine(Protocol):
         Args:
             lease: The id of the lease.
         """
-        ...
 
     async def left_s(self, lease: int) -> float:
         """Return the remaining time of a lease.
@@ -260,4 +251,3 @@ class Engine(Protocol):
         Returns:
             The number of seconds until the lease ends, or 0 if it has already ended.
         """
-        ...

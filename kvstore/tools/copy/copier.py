@@ -30,11 +30,9 @@ class KeyListing(Protocol):
 
     def pages(self) -> Pages:
         """Yield all keys and their values in pages, in key order."""
-        ...
 
     async def count(self) -> int:
         """Return the approximate number of keys."""
-        ...
 
 
 async def walk(source: Pages, target: Pages, phase: str, report: CopyReport) -> AsyncIterator[list[KeyPair]]:

@@ -52,11 +52,9 @@ class RunProgress(Protocol):
 
     def print_line(self, text: str) -> None:
         """Print a permanent line about something that happened in the run."""
-        ...
 
     def show(self, text: str, done: float, total: float) -> None:
         """Update the status line. This is called several times per second; `done` and `total` are in seconds."""
-        ...
 
 
 class LoadGenerator:

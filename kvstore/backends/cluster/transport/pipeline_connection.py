@@ -51,11 +51,9 @@ class ConnectionOwner(Protocol):
 
     def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
         """Return a connection to the pool after its request has finished, or forget the connection if it is closed."""
-        ...
 
     def stop_sharing(self, endpoint: str) -> None:
         """Send each call to this endpoint as its own HTTP request for a while, instead of combining calls."""
-        ...
 
 
 class PipelineExchange:
