@@ -212,7 +212,7 @@ class NodeComponents(ABC):
     def _build_coordinator(self) -> None:
         coordinator = Coordinator(self.services, self.weak_writer, self.primary)
         self.coordinator = coordinator
-        self.context.route_changes_through(coordinator.submit_one)
+        self.context.submit = coordinator.submit_one
         self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
         # These entry points are bound methods instead of wrappers, which saves one call per request.
         self.page = KeyLister(self.services, coordinator.read, self._announce_expiry).page

@@ -137,16 +137,9 @@ class ProtocolContext:
         self.peer_health = peer_health
         self.deadlines = DeadlineTimer(clock)
         self.submit: Submit = _coordinator_missing
-        """The function that sends a write to the primary of its key. `route_changes_through` sets this attribute."""
+        """Sends a write to the primary of its key. It is set later, because the coordinator needs this context."""
         self.epoch = epoch
         """The epoch of the topology that this node currently uses."""
-
-    def route_changes_through(self, submit: Submit) -> None:
-        """Register the coordinator's function that sends a write to the primary of its key.
-
-        The function is not a constructor argument, because the coordinator itself needs this context.
-        """
-        self.submit = submit
 
     def for_epoch(self, epoch: float, request: PeerRequest) -> PeerRequest:
         """Label a request with the topology epoch in which its operation started, if the epoch has changed since.

@@ -147,7 +147,7 @@ class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 HandshakeMessage = Hello | Welcome | Proof | HandshakeReady | HandshakeRejected
 encode_handshake = msgspec.msgpack.Encoder().encode
-decode_handshake = msgspec.msgpack.Decoder(Hello | Welcome | Proof | HandshakeReady | HandshakeRejected).decode
+decode_handshake = msgspec.msgpack.Decoder(HandshakeMessage).decode
 
 
 def compute_proof(secret: bytes, role: str, hello: Hello, listener: NodeIdentity, listener_nonce: bytes) -> bytes:
