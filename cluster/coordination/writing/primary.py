@@ -60,7 +60,10 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 BULK_WRITES_MIN = 16
-"""The puts of a batch of this size prepare no ballots, which would make a later weak write wait for a majority."""
+"""In a batch of at least this many writes, a put that skips the prepare asks for no promise of a next ballot.
+
+Such a promise would make a later weak write to the key wait for a majority.
+"""
 KEY_FROM_THE_FUTURE = "the timestamp in the request's idempotency key is ahead of this node's clock"
 PREPARES_MAX = 512
 """The limit on keys in one Paxos prepare message. A replica may have to load every key from disk before it can reply.
