@@ -17,6 +17,8 @@ from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring
+from kvstore.server.backend.cluster_view import ClusterView
+from kvstore.server.backend.request_backend import NodeBackend
 from kvstore.server.config.node_config import HostPort, NodeConfig
 from kvstore.server.http import server_metrics
 from kvstore.server.http.access.authorization import AccessControl
@@ -24,7 +26,6 @@ from kvstore.server.http.access.guard import RequestGuard
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.value_budget import ValueBudget
-from kvstore.server.http.backend import ClusterView, NodeBackend
 from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
 from kvstore.server.http.file_limits import connections_max, sockets_max

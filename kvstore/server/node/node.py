@@ -28,19 +28,19 @@ from kvstore.cluster.protocol.messages.replication import PeerRequest, Respond, 
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
+from kvstore.server.backend.cluster_view import ClusterView
+from kvstore.server.backend.membership_state import MembershipState
+from kvstore.server.backend.request_backend import STILL_FORMING, NodeBackend
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.connections.listening_sockets import reserved_port
 from kvstore.server.http.server import HttpServer
 from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.metrics import Metrics
-from kvstore.server.node.cluster_view import NodeView
 from kvstore.server.node.database import NodeDatabase
 from kvstore.server.node.encryption import start_tls
 from kvstore.server.node.file_birth_time import file_birth_time
-from kvstore.server.node.membership_state import MembershipState
 from kvstore.server.node.metrics import ClusterMetrics, register_health, register_tls
 from kvstore.server.node.prerequisites import ListenAddresses
-from kvstore.server.node.request_backend import STILL_FORMING, RequestBackend
 from kvstore.server.stats.node_stats import CommitTimer, NodeStats
 from kvstore.server.tls.files import HTTP, PEER
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
@@ -63,7 +63,7 @@ class Node:
     _state: MembershipState
     _transport: PeerTransport
     _cluster: ClusterNode
-    _view: NodeView
+    _view: ClusterView
     _http: HttpServer
 
     def __init__(self, config: NodeConfig, addresses: ListenAddresses, admitted_to: Topology | None = None) -> None:
@@ -113,10 +113,10 @@ class Node:
         self._cluster = self._create_cluster_node(directory_identity)
         database.commits.start()
         await self._cluster.load()
-        self._view = NodeView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
+        self._view = ClusterView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
         self._http = HttpServer(
             config,
-            RequestBackend(config, self._state, self._cluster, self._tasks),
+            NodeBackend(config, self._state, self._cluster, self._tasks),
             self._cluster.locks,
             self._view,
             self._metrics,

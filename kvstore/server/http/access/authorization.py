@@ -22,9 +22,9 @@ from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
 from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant
 from kvstore.server.auth.tokens import SECRET
+from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.access.identification import identity_header
-from kvstore.server.http.backend import ClusterView
 from kvstore.server.http.parsing.conditions import KV_FENCE, fence_from_headers
 from kvstore.server.http.parsing.parameters import QueryParser
 from kvstore.server.http.request_types import AnyRequest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.api.node_identity import IDENTIFY, Identity
 from kvstore.api.paths import LIVE
-from kvstore.server.http.backend import ClusterView
+from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.request_types import AnyRequest
 
 

@@ -25,7 +25,8 @@ from kvstore.cluster.model.operations import AtomicOperation, OperationFailed
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
-from kvstore.server.http.backend import ClusterView, NodeBackend, await_outcome
+from kvstore.server.backend.cluster_view import ClusterView
+from kvstore.server.backend.request_backend import NodeBackend, await_outcome
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.responses.problems import Problem, overloaded
 from kvstore.storage.record import is_intent

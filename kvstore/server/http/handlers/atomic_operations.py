@@ -49,7 +49,7 @@ from kvstore.cluster.transactions.outcomes import (
     TxnCompleted,
     TxnKeyReused,
 )
-from kvstore.server.http.backend import await_outcome
+from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.idempotency import atomic_writes, keys
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay

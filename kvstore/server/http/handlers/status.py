@@ -10,9 +10,10 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from kvstore.server.backend.cluster_view import ClusterView
+from kvstore.server.backend.request_backend import Unreachable
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
 from kvstore.server.http.access.identification import identity_header
-from kvstore.server.http.backend import ClusterView, Unreachable
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response

@@ -31,7 +31,8 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.errors import KvstoreError
-from kvstore.server.http.backend import MemberState, await_outcome
+from kvstore.server.backend.cluster_view import MemberState
+from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, reject_weak_automatic_key
 from kvstore.server.http.idempotency.replays import Handler, Replay, read_record
 from kvstore.server.http.parsing.conditions import IF_ABSENT

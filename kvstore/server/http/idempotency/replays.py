@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.errors import KvstoreError
-from kvstore.server.http.backend import await_outcome
+from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import warn_of_earlier_attempt
 from kvstore.server.http.responses.response import Response

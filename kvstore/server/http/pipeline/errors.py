@@ -7,7 +7,7 @@ from aiohttp import web
 
 from kvstore.api.paths import BATCH, LISTING, TOKENS
 from kvstore.server.auth.tokens import redact_secrets
-from kvstore.server.http.backend import ClusterView
+from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem, adjust_for_membership_change, problem_response
 from kvstore.server.http.responses.receipts import rejection_receipt

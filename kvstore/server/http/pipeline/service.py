@@ -8,10 +8,11 @@ from dataclasses import dataclass
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
+from kvstore.server.backend.cluster_view import ClusterView
+from kvstore.server.backend.request_backend import NodeBackend
 from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.value_budget import ValueBudget
-from kvstore.server.http.backend import ClusterView, NodeBackend
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParser
 from kvstore.server.metrics import Metrics

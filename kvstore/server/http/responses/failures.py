@@ -8,7 +8,7 @@ from kvstore.api.error_mapping import conflict_error
 from kvstore.api.sessions import version_lost_error
 from kvstore.cluster.model import requests
 from kvstore.errors import Outcome
-from kvstore.server.http.backend import ClusterView
+from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused, overloaded
 from kvstore.server.http.responses.receipts import format_receipt
 from kvstore.storage.ballot import version_text

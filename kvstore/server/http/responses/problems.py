@@ -14,7 +14,7 @@ import msgspec
 from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
 from kvstore.api.idempotency.fingerprints import VERSION
 from kvstore.errors import KvstoreError, Outcome
-from kvstore.server.http.backend import ClusterView
+from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.responses.response import NOSNIFF, Response
 
 OPENAPI_JSON: bytes = resources.files("kvstore.server.http").joinpath("openapi.json").read_bytes()

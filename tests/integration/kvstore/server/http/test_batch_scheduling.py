@@ -14,7 +14,7 @@ import pytest
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, Unknown, WriteOk, WriteOutcome, WriteRequest
 from kvstore.server.auth.keyring import AUTH_DISABLED
-from kvstore.server.http.backend import await_outcome
+from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.handlers import batch_run
 from kvstore.server.http.handlers.batch_parsing import parse_batch
 from kvstore.server.http.handlers.batch_run import BatchRun

@@ -13,7 +13,7 @@ import kvstore
 from kvstore.api import request_ids
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListRequest, TimedOut, WriteRequest
-from kvstore.server.http.backend import await_outcome
+from kvstore.server.backend.request_backend import await_outcome
 from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import wait_until

@@ -8,10 +8,9 @@ import resource
 import aiohttp
 import pytest
 
+from kvstore.server.backend.cluster_view import ClusterView, MemberView
 from kvstore.server.http import server
-from kvstore.server.http.backend import MemberView
 from kvstore.server.http.file_limits import FILES_KEPT_FREE, connections_max
-from kvstore.server.node.cluster_view import NodeView
 from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import metric
@@ -49,7 +48,7 @@ async def test_host_header_must_name_this_node_a_member_or_an_allowed_host(
         MemberView("n2", 1, "db2.example:7001", "127.0.0.1:7102", "", "alive", None),
         MemberView("n3", 2, None, "db3.example:7103", "", "suspect", None),
     ]
-    monkeypatch.setattr(NodeView, "members", [*node.view.members, *others])
+    monkeypatch.setattr(ClusterView, "members", [*node.view.members, *others])
     for host, status in HOSTS:
         for _ in range(2):  # The second request uses the cached decision.
             assert (await node.request("GET", "/livez", headers={"Host": host})).status == status, host

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Literal
+
+import msgspec
 
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
@@ -10,9 +13,8 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
+from kvstore.server.backend.membership_state import MembershipState
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.http.backend import MemberState, MemberView
-from kvstore.server.node.membership_state import MembershipState
 
 PEER_WAIT_S = 1.5
 """How long a node that has just started waits for connections to all its peers before it reports that it is ready.
@@ -25,9 +27,34 @@ OFFER_CHECK_MS = 200
 retry.
 """
 
+MemberState = Literal["self", "alive", "suspect", "down"]
+"""A member's state as one node sees it: the node itself, heard from recently, silent for a while, or considered down.
+"""
 
-class NodeView:
-    """Implements ClusterView (kvstore/server/http/backend.py) from a running node's in-memory state, without I/O."""
+
+class MemberView(msgspec.Struct, frozen=True):
+    """Describes one cluster member as this node sees it."""
+
+    name: str
+    node_id: int = msgspec.field(name="slot")
+    """The member's numeric node id. It is part of every Paxos ballot that the member issues, and is never reused."""
+    http: str | None
+    """The HOST:PORT of the member's HTTP API, or None until the member has reported it."""
+    peer: str
+    """The HOST:PORT at which other nodes reach the member."""
+    zone: str
+    """The member's zone, or empty if zones are not used."""
+    state: MemberState
+    incarnation: str | None
+    """The id of the member's data directory, as 32 hexadecimal digits, or None until the member has reported it."""
+    unfit: tuple[str, ...] = ()
+    """The reasons why the member is unhealthy: those that it reported, and any clock skew that this node measured."""
+    protocol: int | None = None
+    """The highest peer protocol version that the member supports, or None until the member has reported it."""
+
+
+class ClusterView:
+    """This node's current view of the cluster. Every method returns from memory and never blocks."""
 
     def __init__(
         self,

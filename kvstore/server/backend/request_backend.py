@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, Literal, TypeVar
 
 from kvstore.api.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
@@ -20,28 +22,34 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
-from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.snapshots.restore import BackupRestorer
 from kvstore.cluster.snapshots.service import SnapshotService
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
+from kvstore.server.backend.membership_state import MembershipState
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.http.backend import Unreachable
-from kvstore.server.node.membership_state import MembershipState
 from kvstore.server.stats.collector import collect_cluster_stats
 from kvstore.storage.ballot import unix_ms_of
 
 STILL_FORMING = "the cluster is still starting: not all initial members have reported their zones"
 """The reason for rejecting requests before a new cluster has agreed on its first topology."""
 
+Unreachable = Literal["unreachable"]
+T = TypeVar("T")
 
-class RequestBackend:
-    """Implements NodeBackend (kvstore/server/http/backend.py) for a running node.
 
-    NodeBackend documents the contract of each method. This class adds one rule: while the node is not a serving member
-    of a cluster, reads and writes fail as unavailable without contacting any replica.
+class NodeBackend:
+    """The cluster operations that HTTP handlers call. Each ends within its timeout, plus one event loop iteration.
+
+    Failures are returned as outcome values. An unexpected exception is a bug and gives a 500 response. Cancelling a
+    call does not undo the messages that it has sent. The caller must have validated the consistency level, the quorum
+    size, and the sizes of keys and values.
+
+    While the node is not a serving member of a cluster, reads and writes fail as unavailable without contacting any
+    replica. Requests for locks and votes go directly to cluster/locks/service.py.
     """
 
     def __init__(self, config: NodeConfig, state: MembershipState, cluster: ClusterNode, tasks: Tasks) -> None:
@@ -81,7 +89,7 @@ class RequestBackend:
         return registers.of(key)
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
-        """Start a read, and call `on_outcome` once with its outcome or with an exception."""
+        """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
         if not self._state.is_serving:
             on_outcome(self._unavailable(request.needed))
         elif request.fence is None and not request.at_least:
@@ -90,7 +98,7 @@ class RequestBackend:
             self._tasks.spawn(_deliver(self._cluster.read(request), on_outcome), "read in several steps")
 
     def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None]) -> None:
-        """Start a write, and call `on_outcome` once with its outcome or with an exception."""
+        """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
         if not self._state.is_serving:
             on_outcome(self._unavailable(request.needed))
         elif request.fence is None:
@@ -101,7 +109,11 @@ class RequestBackend:
     def begin_writes(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
     ) -> None:
-        """Start strong writes of different keys together, and pass their outcomes to `on_outcomes` as they finish."""
+        """Start several strong writes to different keys with the same quorum size, which is cheaper than one by one.
+
+        The writes are independent. `on_outcomes` is called as they finish, and reports each write exactly once. All of
+        them time out `timeout_s` from now, regardless of their own timeouts.
+        """
         if self._state.is_serving:
             self._cluster.begin_writes(requests, timeout_s, on_outcomes)
         else:
@@ -121,11 +133,11 @@ class RequestBackend:
         return self._cluster.sizes.size_bound(key) if self._state.is_serving else 0
 
     def known_sizes(self, keys: Sequence[bytes]) -> Sequence[int | None]:
-        """Return what known_size() returns for each of the keys."""
+        """Return what known_size() returns for each of the keys, which is cheaper than one call for each."""
         return self._cluster.sizes.cached_sizes(keys) if self._state.is_serving else [0] * len(keys)
 
     async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
-        """Fetch the sizes of the values of several keys from their replicas."""
+        """Ask replicas for the sizes of the keys' stored values. With `quorum`, ask a majority of the replicas."""
         return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self._state.is_serving else {}
 
     def write_above(self, version: int) -> None:
@@ -140,7 +152,10 @@ class RequestBackend:
         return await self._cluster.page(request)
 
     async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
-        """Subscribe to changes of the keys with a prefix. Raises WatchUnavailable if this node is not serving."""
+        """Start sending changes to the keys under a prefix to `watcher`. If `after` is an event id, resume after it.
+
+        Raises WatchUnavailable if this node is not serving.
+        """
         if not self._state.is_serving:
             raise WatchUnavailable(self._state.not_serving_reason() or STILL_FORMING)
         return await self._cluster.watches.subscribe(prefix, after, watcher, timeout_s)
@@ -151,7 +166,10 @@ class RequestBackend:
         return ReplicaInspector(self._cluster.context, self._state.topology)
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
-        """Return the version of a key on each of its replicas, by node name."""
+        """Return the version of the key on each replica, by member name, or None for a replica that has no value.
+
+        Unlike a read, this call only inspects the replicas. It does not complete pending writes or repair anything.
+        """
         by_node_id = self._state.topology().by_node_id
         replies = await self._cluster.versions(key, timeout_s)
         return {by_node_id[node_id].name: version_of(reply) for node_id, reply in replies.items()}
@@ -166,6 +184,13 @@ class RequestBackend:
         if not self._state.is_serving:
             return self._state.not_serving_reason() or STILL_FORMING
         return await self._cluster.repair(partition, timeout_s)
+
+
+async def await_outcome(begin: Callable[[T, Callable[[Any], None]], None], request: T) -> Any:
+    """Call a callback-based method of NodeBackend, such as begin_read, and wait for its outcome."""
+    outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    begin(request, partial(set_result_once, outcome))
+    return await outcome
 
 
 async def _deliver(operation: Coroutine[Any, Any, Any], on_outcome: Callable[[Any], None]) -> None:
