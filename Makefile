@@ -18,6 +18,7 @@ run: $(VENV)/.runs
 # Four test processes suit two cores, because many tests wait for real nodes or the disk and use little CPU.
 # The tests that depend on timing then run one at a time.
 test: SELECTED = and not extended
+test-all: export TMPDIR ?= /tmp
 test test-all: $(VENV)/.develops
 	@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone $(SELECTED)"
 	@$(BIN)/python -m pytest -m "alone $(SELECTED)" $$(grep -rlF --include='test_*.py' mark.alone tests)

@@ -12,6 +12,9 @@ from hypothesis import HealthCheck, settings
 
 GC_ALLOCATIONS = 20_000
 """The number of new objects between two garbage collections. Python's default is 700."""
+MEMORY_FILE_SYSTEM = "/dev/shm"
+TEMPORARY_BYTES = 6 << 30
+"""The free space that the tests' temporary directories need, with a margin."""
 EXTENDED_DIRECTORIES = ("consul/differential", "consul/programs", "deploy", "docker", "loadtests")
 """The directories under e2e/ that test benchmarks, outside programs and deployments. `make test` leaves them out."""
 
@@ -35,6 +38,18 @@ for ignored in (signal.SIGINT, signal.SIGHUP):
         signal.signal(ignored, signal.default_int_handler if ignored == signal.SIGINT else signal.SIG_DFL)
 
 
+def _can_hold_temporary_files(directory: str) -> bool:
+    if not os.access(directory, os.W_OK):
+        return False
+    disk = os.statvfs(directory)
+    return disk.f_bavail * disk.f_frsize >= TEMPORARY_BYTES and not disk.f_flag & os.ST_NOEXEC
+
+
+# Syncing files to a disk takes a sixth of the tests' processor time. `make test-all` sets TMPDIR, and so uses the disk.
+if "TMPDIR" not in os.environ and _can_hold_temporary_files(MEMORY_FILE_SYSTEM):
+    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", MEMORY_FILE_SYSTEM)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--store", metavar="ADDRESS", help="run tests/contracts/stores against this empty store")
 
@@ -48,8 +63,13 @@ def pytest_sessionstart() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     prefixes = tuple(f"tests/e2e/{directory}/" for directory in EXTENDED_DIRECTORIES)
     for item in items:
-        if item.nodeid.startswith(prefixes):
+        if item.nodeid.startswith(prefixes) or _repeats_a_test_on_the_fallback_loop(item):
             item.add_marker(pytest.mark.extended)
+
+
+def _repeats_a_test_on_the_fallback_loop(item: pytest.Item) -> bool:
+    """Nodes run on uvloop, so of a test that runs on both event loops, `make test` keeps only that case."""
+    return getattr(getattr(item, "module", None), "BOTH_LOOPS", False) and "[asyncio" in item.name
 
 
 def pytest_collection_finish() -> None:

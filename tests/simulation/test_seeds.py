@@ -13,7 +13,7 @@ from tests.simulation.runner import SeedReport, run_seed
 from tests.support.tiers import quick_first
 
 SEEDS = 24
-CHUNK = 4
+CHUNK = 2
 REGRESSIONS = tomllib.loads((Path(__file__).parent / "regressions.toml").read_text())["found"]
 
 

@@ -24,6 +24,7 @@ from tests.simulation.runner import run_seed
 from tests.simulation.transaction_checks import LOGS
 from tests.simulation.transaction_clients import TransactionClient
 from tests.simulation.world import SimulatedWorld
+from tests.support.tiers import quick_first
 
 
 @pytest.mark.parametrize("failure", FAILURE_KINDS)
@@ -31,14 +32,14 @@ def test_coordinator_failure_at_any_step_blocks_other_clients_only_briefly(failu
     run_seed(0, QUIET, script=partial(check_failures_do_not_block, failure=failure))
 
 
-@pytest.mark.parametrize("failure", FAILURE_KINDS)
+@pytest.mark.parametrize("failure", quick_first(1, FAILURE_KINDS))
 def test_queued_transactions_of_failed_coordinator_block_other_clients_only_briefly(failure: str) -> None:
     run_seed(
         0, QUIET, script=partial(check_failures_do_not_block, failure=failure, steps=range(150, 153), transfers=30)
     )
 
 
-@pytest.mark.parametrize("failure", FAILURE_KINDS)
+@pytest.mark.parametrize("failure", quick_first(1, FAILURE_KINDS))
 def test_priority_lock_of_failed_coordinator_blocks_other_clients_only_briefly(failure: str) -> None:
     options = replace(QUIET, in_order_keys_max=1)
     run_seed(

@@ -125,7 +125,6 @@ def test_demo_fails_when_its_nodes_are_killed_from_outside(demo: Demo) -> None:
     assert demo.has_cleaned_up()
 
 
-@pytest.mark.extended
 def test_interrupted_demo_cleans_up(demo: Demo) -> None:
     demo.start()
     demo.wait_for("4. A node crashes")

@@ -273,10 +273,14 @@ def test_run_renews_the_lease_while_the_command_runs(cli: Cli, name: str, runs: 
     wait_until(lambda: cli("lock", "show", name).code == 0, "the lock to be held")
     first = cli("lock", "show", name).json()
     start_s = time.monotonic()
-    while time.monotonic() - start_s < 2.5:  # two leases and a half
+
+    def has_outlived_two_leases() -> bool:
         info = cli("lock", "show", name)
         assert info.code == 0, "the lock must be held without interruption"
         assert info.json()["fence"] == first["fence"]
+        return time.monotonic() - start_s > 2.5
+
+    wait_until(has_outlived_two_leases, "two leases to pass", interval_s=0.5)
     Path(runs.path("go")).touch()
     assert run.wait(30) == 0
     assert cli("lock", "show", name).code == 3

@@ -218,7 +218,6 @@ def test_paused_node_blocks_no_request(cluster3: ClusterHarness, clients: dict[s
     wait_all_alive(clients)
 
 
-@pytest.mark.extended
 @pytest.mark.alone
 async def test_paused_node_does_not_delay_lock_waiters(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     """All waiters have been waiting at n1 for some seconds when it is paused, and n1 manages half of the locks."""

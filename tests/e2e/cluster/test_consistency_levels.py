@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import CREATE, LEVELS, Client, HttpResponse, if_match, until_ok, wait_all_alive
+from tests.support.tiers import quick_first
 
 CLIENTS = 24
 MIXED_S = 3.0
@@ -150,7 +151,7 @@ def test_a_deleted_key_can_be_created_again(clients: dict[str, Client]) -> None:
     assert (second.status, second.version > first.version) == (200, True)
 
 
-@pytest.mark.parametrize("key", [f"session/{number}" for number in range(4)])
+@pytest.mark.parametrize("key", quick_first(1, [f"session/{number}" for number in range(4)]))
 def test_strong_write_is_immediately_visible_through_every_node(
     cluster3: ClusterHarness, clients: dict[str, Client], key: str
 ) -> None:

@@ -6,10 +6,11 @@ import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import LEVELS, Client, until_ok, wait_all_alive
+from tests.support.tiers import quick_first
 from tests.support.write_stream import WriteStream, check_strong, check_weak
 
 
-@pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("victim", quick_first(1, ["n1", "n2", "n3"]))
 def test_strong_requests_succeed_while_one_of_three_nodes_is_down(
     cluster3: ClusterHarness, clients: dict[str, Client], victim: str
 ) -> None:
@@ -75,7 +76,7 @@ def test_mixed_levels_on_one_key_keep_the_newest_write_when_nodes_crash(
     )
 
 
-@pytest.mark.parametrize("attempt", range(3))
+@pytest.mark.parametrize("attempt", quick_first(1, range(3)))
 def test_no_strong_write_is_lost_when_all_nodes_crash_at_once(
     cluster3: ClusterHarness, clients: dict[str, Client], attempt: int
 ) -> None:

@@ -394,7 +394,6 @@ def test_commit_that_hits_a_malformed_page_marks_the_database_for_replacement(
     check_database_is_replaced(cluster, dataset)
 
 
-@pytest.mark.extended
 def test_malformed_page_found_by_the_scrubber_marks_the_database_for_replacement(
     cluster: ClusterHarness, dataset: Dataset
 ) -> None:

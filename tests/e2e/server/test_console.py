@@ -155,7 +155,6 @@ def stored(cluster: ProxiedCluster, key: str) -> HttpResponse:
     return until_ok(lambda: call_as_root(cluster, "GET", kv_path(key)))
 
 
-@pytest.mark.extended
 def test_keys_that_are_not_valid_url_paths_are_created_and_deleted(page: Page, cluster: ProxiedCluster) -> None:
     sign_in(page)
     follow(page, "Keys")
@@ -288,7 +287,6 @@ def test_replica_comparison_is_paginated_and_omits_deleted_keys(cluster: Proxied
     assert found == [(ODD_KEY, "same"), ("app/binary", "same"), ("app/large", "same")]
 
 
-@pytest.mark.extended
 def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page, cluster: ProxiedCluster) -> None:
     put(cluster, "price", b"old")
     cluster.cut(["n3"], ["n1", "n2"])
@@ -329,7 +327,6 @@ def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page,
     cluster.heal()
 
 
-@pytest.mark.extended
 def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page, cluster: ProxiedCluster) -> None:
     sign_in(page)
     follow(page, "Consistency levels")

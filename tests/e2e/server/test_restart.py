@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
 from tests.support.http_client import LEVELS, Client, NoResponse, kv_path, until_ok, wait_all_alive
+from tests.support.tiers import quick_first
 
 
 @pytest.mark.parametrize("level", LEVELS)
@@ -150,7 +151,7 @@ class BusyClients:
             self.outcomes[str(response.status)] += 1
 
 
-@pytest.mark.parametrize("name", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("name", quick_first(1, ["n1", "n2", "n3"]))
 def test_graceful_shutdown_never_sends_a_partial_response(cluster3: ClusterHarness, name: str) -> None:
     load = BusyClients(cluster3.http_address(name), 16)
     wait_until(lambda: load.outcomes["200"] > 100, "100 successful requests")

@@ -26,6 +26,7 @@ from kvstore.storage.sqlite.log_inspection import find_log_corruption
 from tests.integration.storage.child_processes import numbered_batch
 from tests.integration.storage.database_files import INDEX_LEAF, PAGE_BYTES, integrity_check
 from tests.support.repository import ROOT
+from tests.support.tiers import quick_first
 
 BATCHES = 20
 HEADER_BYTES = 32
@@ -168,7 +169,7 @@ def test_lost_page_cache_page_in_the_last_transaction_is_not_corruption(log: Wri
         assert log.check(log.overwritten(start, bytes(PAGE_BYTES)), BATCHES - 1) is None
 
 
-@pytest.mark.parametrize("byte_order", ["little", "big"])
+@pytest.mark.parametrize("byte_order", quick_first(1, ["little", "big"]))
 def test_flipped_bits_in_an_uncommitted_transaction_are_not_corruption(log: WriteAheadLog, byte_order: str) -> None:
     """The transaction was never acknowledged, even if a flipped bit makes one of its frames look like a commit."""
     log = with_new_checksums(log, {}, byte_order)
@@ -402,7 +403,7 @@ def test_frames_of_a_rolled_back_transaction_are_not_corruption(tmp_path: Path, 
     assert log.check(log.content, 3) is None
 
 
-@pytest.mark.parametrize("page_bytes", [512, 1024, 65536])
+@pytest.mark.parametrize("page_bytes", quick_first(2, [512, 1024, 65536]))
 def test_inspection_supports_other_page_sizes(tmp_path: Path, page_bytes: int) -> None:
     connection = create_database(tmp_path, page_bytes)
     for _ in range(5):

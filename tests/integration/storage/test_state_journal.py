@@ -48,6 +48,7 @@ from kvstore.storage.sqlite.journals.state_journal import (
 from kvstore.storage.sqlite.pragmas import apply_settings
 from tests.integration.storage.database_files import open_engine
 from tests.support.engine_directories import accepted
+from tests.support.tiers import quick_first
 
 MANY_STATES = {b"key %03d" % number: accepted(5 + number, b"v%d" % number) for number in range(100)}
 
@@ -342,7 +343,7 @@ async def test_journalled_writes_survive_a_kill(tmp_path: Path) -> None:
     await engine.close()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", quick_first(2, range(6)))
 async def test_leaf_sums_are_recovered_from_either_journal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

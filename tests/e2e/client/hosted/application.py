@@ -6,6 +6,7 @@ therefore leaves its workers with open connections and without the client's back
 
 import os
 import sys
+from unittest import mock
 
 import kvstore
 from kvstore.backends.scheduling import threads
@@ -14,12 +15,12 @@ cluster = kvstore.connect(os.environ["CLUSTER"], timeout=30)
 file = kvstore.open(os.environ["FILE"], timeout=30)
 PREFIX = os.environ["PREFIX"]
 
-for store in (cluster, file):
-    store.put(f"{PREFIX}loaded", "yes")
-    store.register(f"{PREFIX}process/{os.getpid()}", "", ttl=600).start()
+with mock.patch.object(threads, "let_threads_fall_asleep", wraps=threads.let_threads_fall_asleep) as waits:
+    for store in (cluster, file):
+        store.put(f"{PREFIX}loaded", "yes")
+        store.register(f"{PREFIX}process/{os.getpid()}", "", ttl=600).start()
 
-if "uwsgi" in sys.modules:
-    assert threads._is_uwsgi_master(), "the client must let its threads fall asleep before the fork"
+assert waits.called == ("uwsgi" in sys.modules), "only before uWSGI's fork must the client let its threads fall asleep"
 
 
 def work(name: str) -> str:

@@ -34,6 +34,7 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
+from tests.support.tiers import quick_first
 
 pytestmark = pytest.mark.usefixtures("slow_background_checks")
 
@@ -85,7 +86,7 @@ def expiry_ms_of(cluster: Cluster, key: bytes) -> int:
     return expiry_ms
 
 
-@pytest.mark.parametrize("primary", NODES)
+@pytest.mark.parametrize("primary", quick_first(1, NODES))
 @pytest.mark.parametrize("writer", NODES)
 @pytest.mark.parametrize(("level", "step_ms"), [*((level, STEP_MS) for level in Level), (Level.STRONG, 2 * STEP_MS)])
 async def test_strong_reads_never_return_a_value_after_it_expired(

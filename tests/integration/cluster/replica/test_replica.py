@@ -31,6 +31,7 @@ from kvstore.storage.engine import CorruptState
 from kvstore.storage.keyspace import hashes_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import Cluster, form_cluster
+from tests.support.tiers import quick_first
 
 KEY = b"key"
 
@@ -349,7 +350,7 @@ def test_cache_size_stays_exact_across_replacement_and_eviction() -> None:
 # -- Purging -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", quick_first(3, range(12)))
 async def test_concurrent_purge_loses_no_value_or_promise(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rows to purge are selected on disk, and their keys are written, loaded and evicted before the purge."""
     random = Random(seed)

@@ -48,6 +48,7 @@ from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.service import HttpService
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster
 from tests.support.message_recorder import RecordedRequests, record_requests
+from tests.support.tiers import quick_first
 
 KEYS = MANY_KEYS[:30]
 
@@ -373,7 +374,7 @@ async def test_http_batch_continues_while_some_puts_hang() -> None:
     assert [result["status"] for result in results].count(200) == len(MANY_KEYS) - 2
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", quick_first(2, range(8)))
 async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The results must equal those of sequential execution, however many operations run concurrently."""
     random = Random(seed)

@@ -19,6 +19,7 @@ from tests.integration.kvstore.server.http.raw_http import (
     read_response,
     send,
 )
+from tests.support.tiers import quick_first
 
 BOTH_LOOPS = True
 PUT = put(b"k", b"value")
@@ -170,7 +171,7 @@ async def test_parsed_headers_are_cached_per_query_string(node: HttpNode) -> Non
         assert node.records[b"new"].expires_at_ms == 0
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", quick_first(4, range(12)))
 async def test_responses_match_requests_however_the_bytes_are_split(node: HttpNode, seed: int) -> None:
     random = Random(seed)
     stream = await connect(node)
