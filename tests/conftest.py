@@ -25,7 +25,7 @@ settings.register_profile(
     derandomize=True,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
-settings.load_profile("untimed")
+settings.register_profile("quick", settings.get_profile("untimed"), max_examples=40)
 
 # The tests start hundreds of processes, and without cached bytecode each would compile the project again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -52,6 +52,10 @@ if "TMPDIR" not in os.environ and _can_hold_temporary_files(MEMORY_FILE_SYSTEM):
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--store", metavar="ADDRESS", help="run tests/contracts/stores against this empty store")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    settings.load_profile("quick" if "not extended" in config.option.markexpr else "untimed")
 
 
 def pytest_sessionstart() -> None:

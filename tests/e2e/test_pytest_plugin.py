@@ -53,6 +53,7 @@ def nodes_under(directory: Path) -> list[psutil.Process]:
     return [each for each in processes if any(word.startswith(f"{directory}/") for word in each.info["cmdline"] or ())]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends the nodes of a killed pytest")
 def test_guide_examples_pass_despite_user_settings_and_leave_no_process(tmp_path: Path) -> None:
     examples = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/testing.md").read_text("utf-8"), re.DOTALL)

@@ -28,6 +28,7 @@ def _as_param(regression: dict[str, Any]) -> Any:
     return pytest.param(regression, id=f"seed {regression['seed']}", marks=marks)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("regression", [_as_param(regression) for regression in REGRESSIONS])
 def test_regression_seed_has_no_violation(regression: dict[str, Any]) -> None:
     run_seed(regression["seed"], SimulationOptions(**regression["options"]))

@@ -11,6 +11,5 @@ A request passes through these subpackages. Each one imports only from those tha
 - `parsing`: turns the path, query, headers and body of a request into validated values.
 - `responses`: responses, RFC 9457 problem documents and the KV-Receipt header.
 
-`backend.py` states what the HTTP server needs from the rest of the node. Start reading at `server.py`, which puts the
-parts together, and continue with `pipeline/dispatcher.py`.
+Start reading at `server.py`, which puts the parts together, and continue with `pipeline/dispatcher.py`.
 """

@@ -9,9 +9,10 @@ import pytest
 
 from kvstore.storage.engine import StorageEngine
 from tests.support.engine_directories import EngineDirectories
+from tests.support.tiers import extended
 
 
-@pytest.fixture(params=["sqlite", "memory"])
+@pytest.fixture(params=["sqlite", extended("memory")])
 async def directories(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[EngineDirectories]:
     created = EngineDirectories(request.param, tmp_path)
     yield created

@@ -14,11 +14,12 @@ from hypothesis import strategies as st
 from kvstore.storage.engine import CorruptState, DataDirectoryLocked, StorageBatch, StorageEngine, StorageError
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.engine_directories import EngineDirectories, accepted, keys, records, run_with_directories, states
+from tests.support.tiers import extended
 
 few_examples = settings(max_examples=25)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "memory"])
+@pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 @few_examples
 @given(written=st.dictionaries(keys, states, max_size=20), displaced_by_key=st.dictionaries(keys, records, max_size=5))
 def test_written_data_is_read_back_after_a_restart(
@@ -40,7 +41,7 @@ def test_written_data_is_read_back_after_a_restart(
     run_with_directories(kind, tmp_path_factory.mktemp("data"), body)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "memory"])
+@pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 @few_examples
 @given(
     written=st.dictionaries(keys, states, max_size=30),
@@ -254,7 +255,7 @@ async def test_scan_stays_within_its_prefix_for_any_start_key(engine: StorageEng
     assert await scan_keys(b"", None) == sorted(written)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "memory"])
+@pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 def test_describe_returns_value_sizes_without_the_values(kind: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     async def body(directories: EngineDirectories) -> None:
         engine = await directories.open_engine()

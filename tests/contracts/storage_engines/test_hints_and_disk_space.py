@@ -11,6 +11,7 @@ from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.engine_directories import EngineDirectories, accepted, keys, records, run_with_directories
 from tests.support.memory_engine import MemoryEngine
+from tests.support.tiers import extended
 
 few_examples = settings(max_examples=25)
 
@@ -22,7 +23,7 @@ def hint(content: bytes, *, is_only_copy: bool = False) -> Hint:
     return Hint(b"k", Record(5, 5, True, content), (1, 2), is_only_copy)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "memory"])
+@pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 @few_examples
 @given(
     stored=numbered_hints,

@@ -12,6 +12,7 @@ from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import hash_of, hash_range_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.engine_directories import EngineDirectories, accepted, keys, run_with_directories, states
+from tests.support.tiers import extended
 
 HASH_SPACE = 1 << 32
 few_examples = settings(max_examples=25)
@@ -58,7 +59,7 @@ async def test_key_listing_includes_keys_that_have_only_a_promise(directories: E
     assert found[1:] == sorted(written)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "memory"])
+@pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 @few_examples
 @given(
     written=st.dictionaries(keys, states, max_size=30),
@@ -154,7 +155,7 @@ async def test_corrupt_row_is_still_listed(directories: EngineDirectories) -> No
     ]
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "memory"])
+@pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 @few_examples
 @given(
     written=st.dictionaries(keys, states, max_size=30),

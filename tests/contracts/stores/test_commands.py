@@ -27,6 +27,7 @@ def cli(address: str) -> RunCommand:
     )
 
 
+@pytest.mark.quick_on("nodes")
 def test_single_key_commands(cli: RunCommand, idempotency_key: str, key: str) -> None:
     assert (cli("exists", key).code, cli("touch", key, "--ttl", "never").code, cli("get", key).code) == (3, 3, 3)
     assert [cli("incr", key, "--by", "-5", "--idempotency-key", idempotency_key).out for _ in range(2)] == [b"-5\n"] * 2

@@ -40,6 +40,7 @@ async def test_conditional_write_succeeds_only_if_its_condition_holds(db: AsyncC
         await db.compare_and_set("a", "4", "6")
 
 
+@pytest.mark.quick_on("nodes")
 async def test_concurrent_updates_lose_no_increment(db: AsyncClient) -> None:
     def increment(found: kvstore.Value | None) -> str:
         return str(int(found.text) + 1 if found is not None else 1)

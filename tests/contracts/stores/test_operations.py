@@ -63,6 +63,7 @@ def test_get_honors_at_least_and_newer_than(db: Client, key: str) -> None:
     assert db.get(key, newer_than=second) is None
 
 
+@pytest.mark.quick_on("nodes")
 def test_count_and_delete_prefix_report_progress_and_the_delete_is_replayed(
     db: Client, idempotency_key: str, key: str
 ) -> None:

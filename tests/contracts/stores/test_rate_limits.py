@@ -38,6 +38,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return clock
 
 
+@pytest.mark.quick_on("nodes")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_competing_processes_together_get_exactly_the_limit(storage: adapter.KvstoreStorage) -> None:
     fork = multiprocessing.get_context("fork")

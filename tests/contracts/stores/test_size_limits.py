@@ -10,6 +10,7 @@ from kvstore import Client, Compare, Delete, Get, Incr, Put
 MIB = 1 << 20
 
 
+@pytest.mark.quick_on("file")
 def test_transaction_is_limited_by_the_values_it_returns_and_not_by_those_it_deletes(db: Client, key: str) -> None:
     keys = [f"{key}{number:02}" for number in range(33)]
     versions = [db.put(name, bytes(MIB)).version for name in keys]

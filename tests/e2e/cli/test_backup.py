@@ -45,6 +45,7 @@ async def values_of(download: SnapshotDownload) -> dict[str, bytes]:
     return {entry.key.decode(): entry.value async for entry in download.entries(lambda _: None) if entry.is_user_value}
 
 
+@pytest.mark.extended
 async def test_snapshot_has_all_acknowledged_writes_no_later_ones_and_no_partial_transaction(
     cluster3: ClusterHarness,
 ) -> None:

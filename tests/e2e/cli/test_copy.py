@@ -19,6 +19,7 @@ from kvstore.storage.shared_file.changes import CHANGES_KEPT
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
+from tests.support.tiers import quick_first
 
 
 @pytest.fixture
@@ -182,7 +183,7 @@ def test_source_and_target_have_separate_tokens_and_rejected_keys_are_reported(
     assert "refuses 'large'" in result.err
 
 
-@pytest.mark.parametrize("changes", [300, CHANGES_KEPT + 1])
+@pytest.mark.parametrize("changes", quick_first(1, [300, CHANGES_KEPT + 1]))
 def test_follow_copies_the_changes_that_it_missed_while_paused(cli: Cli, files: tuple[str, str], changes: int) -> None:
     old, new = files
     write(old, Put("deleted", "1"))

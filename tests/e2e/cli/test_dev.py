@@ -45,6 +45,7 @@ def test_dev_starts_prints_usage_examples_and_keeps_data_across_restarts(dev: De
     assert {row["key"]: row["value"] for row in keys} == {f"via/{name}": name for name in ("n1", "n2", "n3")}
 
 
+@pytest.mark.extended
 def test_killed_node_is_restarted_and_a_paused_node_does_not_block_shutdown(dev: Dev) -> None:
     dev.start("--restart-after", "200ms")
     before = dev.nodes()

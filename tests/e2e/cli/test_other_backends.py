@@ -25,6 +25,7 @@ def cli(request: pytest.FixtureRequest, tmp_path: Path) -> Cli:
     return Cli([request.getfixturevalue("etcd").address if request.param == "etcd" else f"file:{tmp_path}/a, b.db"])
 
 
+@pytest.mark.extended
 def test_data_commands_work_on_etcd_and_on_a_file(cli: Cli, tmp_path: Path) -> None:
     assert cli("get", "a/k").code == ExitCode.NOT_FOUND
     assert cli("lock", "run", "job", "--", *kvstore_command("put", "a/k", "v")).code == ExitCode.DONE

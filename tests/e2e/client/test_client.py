@@ -83,6 +83,7 @@ def test_create_and_if_match_conditions_are_enforced(client: kvstore.Client) -> 
         client.put("conditions", "3", if_match="*")
 
 
+@pytest.mark.extended
 def test_concurrent_conditional_increments_lose_no_update(client: kvstore.Client) -> None:
     def count(_: int) -> None:
         while True:
@@ -416,6 +417,7 @@ def test_paused_holder_is_fenced_off_and_gets_lock_lost(cluster3: ClusterHarness
         process.wait()
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 async def test_many_lock_waiters_do_not_block_other_requests(cluster3: ClusterHarness) -> None:
     async with kvstore.connect_async(cluster3.endpoints) as client:

@@ -117,6 +117,7 @@ def test_node_that_starts_an_hour_ahead_rejects_writes_until_its_clock_is_correc
     assert int(written.version, 16) >> 22 < (int(n2.version, 16) >> 22) + HOUR_MS // 2, "n1's versions are still ahead"
 
 
+@pytest.mark.extended
 def test_clock_jump_within_the_allowed_skew_causes_no_error_and_no_data_loss(
     cluster3: SkewedCluster, clients: dict[str, Client]
 ) -> None:

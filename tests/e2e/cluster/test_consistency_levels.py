@@ -109,6 +109,7 @@ def _check_receipt(response: HttpResponse) -> None:
         assert response.json()["version"] == response.version  # The body and the ETag have the same version.
 
 
+@pytest.mark.extended
 def test_compare_and_set_counter_applies_each_increment_once(cluster3: ClusterHarness) -> None:
     steps = 25
     assert Client(cluster3.http_address("n1")).put("counter", b"0").status == 200

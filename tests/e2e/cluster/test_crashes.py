@@ -56,6 +56,7 @@ def test_no_write_at_any_level_is_lost_when_nodes_crash_one_at_a_time(
                 (check_strong if level == "strong" else check_weak)(client, history)
 
 
+@pytest.mark.extended
 def test_mixed_levels_on_one_key_keep_the_newest_write_when_nodes_crash(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:

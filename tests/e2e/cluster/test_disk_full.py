@@ -149,6 +149,7 @@ def test_node_with_a_full_disk_is_read_only_until_space_is_freed(
     assert "disk space is available again" in log
 
 
+@pytest.mark.extended
 def test_deletes_work_on_a_full_disk_and_free_enough_space_for_writes(
     cluster: SmallDiskCluster, clients: dict[str, Client]
 ) -> None:
@@ -200,6 +201,7 @@ def test_node_starts_on_a_full_disk_and_serves_reads(
     wait_replicas_equal(n2, "key")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cluster", [("--disk-reserve-bytes", "0")], indirect=True)
 def test_disk_that_fills_up_during_a_commit_loses_no_acknowledged_write(
     cluster: SmallDiskCluster, clients: dict[str, Client]

@@ -190,6 +190,7 @@ def fenced_rows(directory: Path, prefix: str) -> dict[str, bool]:
     return {key.decode(): bool(fenced) for key, fenced in found if key.startswith(prefix.encode())}
 
 
+@pytest.mark.extended
 def test_fencing_token_survives_tombstone_gc(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     grants = grant_twice(clients["n1"], "purged")
     write_with_both_tokens(clients["n1"], "purged/key", grants)
@@ -216,6 +217,7 @@ def set_clocks(cluster: ClusterHarness, offset_ms: int) -> None:
     os.replace(new, file)
 
 
+@pytest.mark.extended
 def test_fencing_token_survives_state_loss_on_one_of_its_two_replicas(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import LEVELS, Client, HttpResponse, clients_for, until_ok
+from tests.support.tiers import quick_first
 
 ZONES = ["a", "a", "b", "b", "c"]
 KEYS = [f"five/{number:03}" for number in range(60)]
@@ -73,7 +74,7 @@ def test_any_node_serves_any_key(clients5: dict[str, Client], level: str) -> Non
             assert client.get(key, consistency=level, r=2).status == 404
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", quick_first(1, LEVELS))
 def test_listings_are_complete_and_sorted(clients5: dict[str, Client], level: str) -> None:
     prefix = f"list/{level}/"
     keys = sorted((f"{prefix}{name}" for name in [*map(str, range(40)), "Z", "a", "ä", "€", "🦆", "_", "%", "a/b"]),

@@ -76,6 +76,7 @@ def test_listing_includes_values_only_on_request(clients: dict[str, Client]) -> 
     assert "value" not in clients["n2"].page(prefix="valued/").json()["keys"][2]
 
 
+@pytest.mark.extended
 def test_listing_with_large_values_returns_every_key(clients: dict[str, Client]) -> None:
     for number in range(12):
         assert clients["n1"].put(f"large/{number:02}", bytes(1 << 20)).status == 200

@@ -13,6 +13,7 @@ import pytest
 from kvstore.tools.local.readiness import unready_reason
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, if_match, key_with_primary, kv_path, until_ok, wait_all_alive
+from tests.support.tiers import quick_first
 from tests.support.write_stream import WriteStream, check_strong
 
 
@@ -61,7 +62,7 @@ def test_weak_and_eventual_requests_succeed_without_a_majority(n1_alone: Client,
     assert len(n1_alone.page(prefix="alone/", consistency=level).json()["keys"]) == 13
 
 
-@pytest.mark.parametrize("paused", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("paused", quick_first(1, ["n1", "n2", "n3"]))
 def test_one_paused_node_blocks_no_write(cluster3: ClusterHarness, clients: dict[str, Client], paused: str) -> None:
     others = cluster3.others(paused)
     keys = [f"silent/{paused}/{number}" for number in range(6)]
@@ -120,7 +121,7 @@ def test_writes_succeed_after_a_paused_primary_resumes(cluster3: ClusterHarness,
     wait_all_alive(clients)
 
 
-@pytest.mark.parametrize("primary", ["n2", "n3"])
+@pytest.mark.parametrize("primary", quick_first(1, ["n2", "n3"]))
 def test_paused_primary_never_applies_an_increment_twice(
     cluster3: ClusterHarness, clients: dict[str, Client], primary: str
 ) -> None:

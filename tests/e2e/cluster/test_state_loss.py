@@ -17,6 +17,7 @@ from tests.e2e.cluster import node_status
 from tests.e2e.cluster.convergence import are_equal, read_records, write_all
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, until_ok
+from tests.support.tiers import quick_first
 
 KEYS = 120
 PAGE_BYTES = 4096
@@ -198,6 +199,7 @@ def test_outdated_node_waits_for_the_only_peer_that_can_detect_the_loss(
     dataset.check("n1", "n3")
 
 
+@pytest.mark.extended
 def test_normal_restart_is_not_treated_as_state_loss(cluster: ClusterHarness, dataset: Dataset) -> None:
     """Otherwise every restart would cause a recovery, and the other tests in this module would prove nothing."""
     cluster.kill("n3")
@@ -261,6 +263,7 @@ def find_live_key(cluster: ClusterHarness, key: bytes, scratch: Path, *, in_inde
     raise AssertionError(f"{key!r} is not in the database file")
 
 
+@pytest.mark.extended
 def test_read_that_hits_a_corrupt_record_returns_the_correct_value(cluster: ClusterHarness, dataset: Dataset) -> None:
     """The value is not cached, so the client's read is what discovers the corruption."""
     cluster.node_flags["n3"] = ["--cache-bytes-max", "1MiB", "--scrub-period-s", "1000"]
@@ -305,6 +308,7 @@ def test_scrubber_finds_and_repairs_corruption_without_client_reads(
     check_n3_votes(cluster, dataset)
 
 
+@pytest.mark.extended
 def test_listing_never_omits_corrupt_records(cluster: ClusterHarness, dataset: Dataset) -> None:
     """One key and one value are corrupt on n3. Their rows are removed, and cannot be repaired while n1 is down."""
     assert cluster.terminate("n3") == 0
@@ -353,7 +357,7 @@ def corrupt_page_and_hash_trees(database: Path) -> None:
     corrupt_page(database)
 
 
-@pytest.mark.parametrize("damage_database", [cut_in_half, corrupt_page_and_hash_trees])
+@pytest.mark.parametrize("damage_database", quick_first(1, [cut_in_half, corrupt_page_and_hash_trees]))
 def test_unreadable_database_is_moved_aside_and_recovered_from_replicas(
     cluster: ClusterHarness, dataset: Dataset, damage_database: Callable[[Path], None]
 ) -> None:

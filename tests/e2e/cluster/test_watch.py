@@ -155,6 +155,7 @@ def test_watch_command_with_exact_ignores_longer_keys(cluster: ProxiedCluster, d
             watch.terminate()
 
 
+@pytest.mark.extended
 def test_example_page_shows_changes_under_a_prefix(cluster: ProxiedCluster, db: kvstore.Client, tmp_path: Path) -> None:
     page = (repository.ROOT / "examples/live.html").read_bytes()
     shown = queue.Queue()

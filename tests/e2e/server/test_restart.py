@@ -16,7 +16,7 @@ from tests.support.http_client import LEVELS, Client, NoResponse, kv_path, until
 from tests.support.tiers import quick_first
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", quick_first(1, LEVELS))
 def test_versions_keep_increasing_across_crashes(
     cluster3: ClusterHarness, clients: dict[str, Client], level: str
 ) -> None:

@@ -24,6 +24,7 @@ def endless_search(name: str) -> tuple[str, Caught | None]:
     return name, None
 
 
+@pytest.mark.extended
 def test_undetected_mutant_fails_the_campaign() -> None:
     seen, unseen = run_mutants(["seen", "unseen"], 1, Deadline(1.0), fake_search)
 
@@ -32,6 +33,7 @@ def test_undetected_mutant_fails_the_campaign() -> None:
     assert exit_code([seen, unseen]) is ExitCode.UNEXPECTED
 
 
+@pytest.mark.extended
 def test_unfinished_work_is_stopped_at_the_time_limit() -> None:
     (line,) = run_mutants(["a"], 1, Deadline(0.02), endless_search)
 

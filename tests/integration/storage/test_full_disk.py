@@ -16,6 +16,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.repository import ROOT
 from tests.support.requirements import require_program
+from tests.support.tiers import quick_first
 
 MOUNT = 'mount -t tmpfs -o size=$1 none "$2" || exit 77; '
 CHILD = '"$3" -m tests.integration.storage.child_processes '
@@ -38,7 +39,7 @@ def run_on_small_disk(script: str, size: str, directory: Path) -> list[str]:
     return result.stdout.splitlines()
 
 
-@pytest.mark.parametrize("size", ["1m", "3m"])
+@pytest.mark.parametrize("size", quick_first(1, ["1m", "3m"]))
 def test_full_disk_rejects_writes_until_space_is_freed_and_loses_nothing(tmp_path: Path, size: str) -> None:
     script = f'{CHILD} fill_disk "$2"; echo "ended $?"; {CHILD} verify_after_full_disk "$2"'
     lines = run_on_small_disk(script, size, tmp_path)

@@ -184,6 +184,7 @@ def test_flipped_bits_in_an_uncommitted_transaction_are_not_corruption(log: Writ
 # One flipped bit.
 
 
+@pytest.mark.extended
 def test_every_flipped_bit_in_the_log_header_is_detected(log: WriteAheadLog) -> None:
     for byte in range(HEADER_BYTES):
         for bit in range(8):

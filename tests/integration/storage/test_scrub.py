@@ -541,6 +541,7 @@ _INTACT_DATABASE: list[bytes] = []
 """Caches the bytes of the intact database across the examples of the Hypothesis test below."""
 
 
+@pytest.mark.extended
 @settings(max_examples=50)
 @given(data=st.data())
 async def test_any_flipped_bit_in_rows_or_indexes_is_found_or_harmless(

@@ -667,6 +667,7 @@ async def test_replica_that_misses_the_purge_request_purges_through_anti_entropy
     assert not any(node.replica.barriers.is_active for node in cluster.nodes)
 
 
+@pytest.mark.extended
 async def test_random_writes_and_deletions_are_all_purged_in_the_end() -> None:
     """The workload mixes all consistency levels, and its reads run while replicas purge."""
     cluster = await form_cluster(anti_entropy_interval_s=5.0)

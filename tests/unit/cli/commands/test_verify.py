@@ -132,6 +132,7 @@ def test_control_characters_in_a_history_are_escaped(capsys: pytest.CaptureFixtu
     assert "\x1b" not in capsys.readouterr().out
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 def test_thirty_thousand_operations_are_checked_within_the_time_limit(capsys: pytest.CaptureFixture[str]) -> None:
     """The check takes about 2 s on one core, and the limit is one minute."""

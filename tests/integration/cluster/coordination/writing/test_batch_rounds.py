@@ -254,7 +254,7 @@ async def test_callback_that_fails_synchronously_does_not_lose_other_outcomes() 
     assert len(reported) == 20
 
 
-@pytest.mark.parametrize("seed", quick_first(3, range(15)))
+@pytest.mark.parametrize("seed", quick_first(1, range(15)))
 async def test_batches_keep_their_guarantees_under_random_faults(seed: int) -> None:
     """The faults are lost messages, stalled disks and small caches.
 

@@ -98,6 +98,7 @@ def concurrent_histories(draw: st.DrawFn) -> History:
     return history(*events)
 
 
+@pytest.mark.extended
 @settings(max_examples=400)
 @given(concurrent_histories())
 def test_search_agrees_with_brute_force_on_highly_concurrent_histories(checked: History) -> None:
@@ -120,6 +121,7 @@ def test_large_concurrent_history_is_checked_within_the_step_budget(
     assert registers.check(checked, budget=SearchBudget(steps_per_key=50_000)).verdict is Verdict.VALID
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("versions", [extended(False), True])
 def test_one_stale_read_among_thousands_of_concurrent_operations_is_found(versions: bool) -> None:
     register = SimulatedRegister(
