@@ -249,19 +249,26 @@ def test_watch_respects_token_permissions_and_survives_a_restart_and_a_join(tmp_
             assert list(events) == []
 
         with db.watch("") as watch:
+            # A node streams new changes while it looks for missed ones, so a change can arrive before the reset. The
+            # listing after the reset may also report the change a second time.
+            changes = set()
+
+            def has_received(change: tuple[str, str]) -> bool:
+                if event := watch.next(0.05):
+                    changes.add((event.kind, event.key))
+                return change in changes
+
             assert nodes.terminate("n1") == 0
             nodes.restart("n1")
             db.delete("apple")
-            assert (next_changes(watch), watch.resets) == ({("delete", "apple")}, 1)
+            wait_until(lambda: has_received(("delete", "apple")) and watch.resets, "the delete and a reset")
+            assert watch.resets == 1
 
             nodes.add()
             run_cluster_commands(Cli([nodes.url("n1")], {"KVSTORE_TOKEN": ROOT_TOKEN}), "join n2", "commit")
             db.put("app/2", "")
-            changes = next_changes(watch)
-            if changes == {("delete", "apple")}:
-                # A delete that races with a reset can be delivered twice: from the listing, and from the stream.
-                changes = next_changes(watch)
-            assert changes == {("put", "app/2")}
+            wait_until(lambda: has_received(("put", "app/2")), "the put")
+            assert changes == {("delete", "apple"), ("put", "app/2")}
 
 
 def test_unclosed_watch_prints_nothing_when_the_program_exits(cluster: ProxiedCluster) -> None:
