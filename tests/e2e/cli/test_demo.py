@@ -100,7 +100,6 @@ def test_demo_confirms_every_claim_within_a_minute_and_cleans_up(demo: Demo) -> 
     assert demo.has_cleaned_up()
 
 
-@pytest.mark.extended
 def test_demo_fails_when_its_nodes_are_killed_from_outside(demo: Demo) -> None:
     demo.start("-o", "json")
     err = io.StringIO()

@@ -294,7 +294,6 @@ async def _tcp_proxies(urls: list[str]) -> AsyncIterator[list[str]]:
             task.cancel()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("flags", "is_routed"), [([], True), (["--no-routing"], False)])
 def test_import_and_export_use_routing_unless_it_is_disabled(
     cluster3: ClusterHarness, tmp_path: Path, flags: list[str], is_routed: bool

@@ -120,7 +120,6 @@ assert client.get("late/n").text == "300"
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
 )

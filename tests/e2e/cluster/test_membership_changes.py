@@ -155,7 +155,6 @@ def test_replace_a_node_change_an_address_and_recover_from_a_lost_majority(tmp_p
         assert read_values(cluster, "n4") == VALUES
 
 
-@pytest.mark.extended
 def test_disk_space_of_moved_partitions_is_freed(tmp_path: Path) -> None:
     """The rows are small, so rows that move share database pages with rows that stay."""
     with ClusterHarness(tmp_path) as cluster:

@@ -42,7 +42,6 @@ def peak_mib(node: ClusterHarness) -> int:
     return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.pid('n1')}/status").read_text())[0]) >> 10
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
 def test_requests_load_only_a_few_large_values_at_a_time(node: ClusterHarness) -> None:
     before = peak_mib(node)

@@ -404,7 +404,7 @@ def test_frames_of_a_rolled_back_transaction_are_not_corruption(tmp_path: Path, 
     assert log.check(log.content, 3) is None
 
 
-@pytest.mark.parametrize("page_bytes", quick_first(2, [512, 1024, 65536]))
+@pytest.mark.parametrize("page_bytes", quick_first(1, [512, 1024, 65536]))
 def test_inspection_supports_other_page_sizes(tmp_path: Path, page_bytes: int) -> None:
     connection = create_database(tmp_path, page_bytes)
     for _ in range(5):

@@ -15,6 +15,7 @@ from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import Delivery, form_cluster
+from tests.support.tiers import extended
 
 pytestmark = pytest.mark.usefixtures("slow_background_checks")
 EVERYTHING = ListRequest(b"", None, 1_000, True, Level.STRONG, 2, 5.0)
@@ -62,7 +63,9 @@ def run_older_release(cluster, node_id, monkeypatch):
         monkeypatch.setattr(health, "note_protocol", lambda *_: None)
 
 
-@pytest.mark.parametrize(("count", "fault"), [(3, ""), (3, "missed"), (5, ""), (5, "missed"), (3, "older")])
+@pytest.mark.parametrize(
+    ("count", "fault"), [(3, ""), extended(3, "missed"), extended(5, ""), (5, "missed"), (3, "older")]
+)
 async def test_ranges_directions_and_delimiters_match_a_model(count, fault, monkeypatch):
     rng = random.Random(f"{count} {fault}")
     cluster = await form_cluster(count)
