@@ -67,11 +67,17 @@ def pytest_sessionstart() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     prefixes = tuple(f"tests/e2e/{directory}/" for directory in EXTENDED_DIRECTORIES)
     for item in items:
-        if item.nodeid.startswith(prefixes) or _repeats_a_test_on_the_fallback_loop(item):
+        if item.nodeid.startswith(prefixes) or _is_on_the_fallback_loop(item) or _is_on_another_store(item):
             item.add_marker(pytest.mark.extended)
 
 
-def _repeats_a_test_on_the_fallback_loop(item: pytest.Item) -> bool:
+def _is_on_another_store(item: pytest.Item) -> bool:
+    """Return True for the cases of a test marked with `quick_on` that do not use the store that it names."""
+    mark = item.get_closest_marker("quick_on")
+    return mark is not None and mark.args[0] not in item.callspec.params.values()
+
+
+def _is_on_the_fallback_loop(item: pytest.Item) -> bool:
     """Nodes run on uvloop, so of a test that runs on both event loops, `make test` keeps only that case."""
     return getattr(getattr(item, "module", None), "BOTH_LOOPS", False) and "[asyncio" in item.name
 

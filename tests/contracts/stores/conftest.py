@@ -20,13 +20,6 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("address", stores, indirect=True, scope="package")
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if (mark := item.get_closest_marker("quick_on")) and item.callspec.params["address"] not in mark.args:
-            item.add_marker(pytest.mark.extended)
-
-
 @pytest.fixture(scope="package")
 def address(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Start the store under test, and yield its address."""

@@ -41,6 +41,7 @@ def test_single_key_commands(cli: RunCommand, idempotency_key: str, key: str) ->
     assert cli("get", key, "--newer-than", newer).code == 4
 
 
+@pytest.mark.quick_on("nodes")
 def test_list_command_with_bounds_order_and_delimiter(cli: RunCommand, db: Client, key: str) -> None:
     db.batch([Put(key + name, "") for name in ("a", "b/1", "b/2", "c", "d")])
     arguments = ("list", key, "--start", f"{key}b", "--end", f"{key}d", "--reverse", "--delimiter", "/")
@@ -52,6 +53,7 @@ def test_list_command_with_bounds_order_and_delimiter(cli: RunCommand, db: Clien
     assert cli("list", key, "--delimiter", "/", "--after", f"{key}b/", "--limit", "1").json()["keys"] == [plain]
 
 
+@pytest.mark.quick_on("nodes")
 def test_prefix_commands(cli: RunCommand, db: Client, key: str) -> None:
     db.batch([Put(key + name, "") for name in ("a1", "a2", "b")])
     assert (cli("delete", "--prefix", "").code, cli("delete", KVSTORE_PREFIX=key).code) == (2, 2)

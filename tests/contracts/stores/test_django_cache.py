@@ -48,6 +48,7 @@ def test_values_keep_their_types(cache: KvstoreCache) -> None:
     assert cache.get("absent", "default") == "default"
 
 
+@pytest.mark.quick_on("nodes")
 def test_keys_that_the_store_cannot_hold_work_and_stay_distinct(address: str, db: kvstore.Client) -> None:
     cache = new_cache(address, "long\0" * 300, KEY_FUNCTION=lambda key, prefix, version: key)
     cache.set("\0", "first")
@@ -89,6 +90,7 @@ def test_timeouts_of_any_size_are_accepted(cache: KvstoreCache, db: kvstore.Clie
     wait_until(lambda: not cache.get_many("abck"), "the entries expire")
 
 
+@pytest.mark.quick_on("nodes")
 def test_incr_adds_to_any_number_and_keeps_the_expiry(cache: KvstoreCache, db: kvstore.Client) -> None:
     sums = [(2**63 - 1, 1), (10**1000 - 1, 1), (10**1000, -1), (1, 10**1000), (True, 1), (1, 0.5), (Decimal("0.1"), 1)]
     for start, delta in sums:
@@ -105,6 +107,7 @@ def test_incr_adds_to_any_number_and_keeps_the_expiry(cache: KvstoreCache, db: k
     assert cache.get_many(["text", "absent"]) == {"text": "1"}
 
 
+@pytest.mark.quick_on("nodes")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_threads_and_forked_processes_lose_no_increment(cache: KvstoreCache) -> None:
     def count() -> None:

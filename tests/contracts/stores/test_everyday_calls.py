@@ -97,6 +97,7 @@ def test_a_duration_is_seconds_a_timedelta_or_text(db: Client, key: str) -> None
             db.put(key, "", ttl=ttl)
 
 
+@pytest.mark.quick_on("nodes")
 def test_many_keys_are_written_and_read_in_several_batches(db: Client, key: str, monkeypatch) -> None:
     monkeypatch.setattr(batches, "KEYS_PER_BATCH", 4)
     monkeypatch.setattr(batches, "BYTES_PER_BATCH", 20)

@@ -75,6 +75,7 @@ INVALID_PUTS = {
 }
 
 
+@pytest.mark.quick_on("nodes")
 @pytest.mark.parametrize("key", INVALID_PUTS, ids=[f"invalid-{number}" for number in range(len(INVALID_PUTS))])
 async def test_invalid_put_is_rejected_and_not_applied(db: AsyncClient, key: str) -> None:
     options, error_class = INVALID_PUTS[key]

@@ -58,6 +58,7 @@ async def wait_until_free(client, name):
     await until(is_free, f"{name} to be free")
 
 
+@pytest.mark.quick_on("nodes")
 @pytest.mark.parametrize("when_ready", [False, True])
 @pytest.mark.parametrize("wait", [0, math.inf])
 async def test_cancellation_at_any_await_leaks_no_grant(client, key, wait, when_ready):
@@ -96,6 +97,7 @@ async def test_waiter_cancelled_just_as_it_is_granted_the_lock_leaks_no_grant(ad
         await wait_until_free(holder, key)
 
 
+@pytest.mark.quick_on("nodes")
 async def test_waiters_keep_their_order_when_a_wait_takes_several_requests(client, key, monkeypatch):
     elected = []
 

@@ -63,6 +63,7 @@ def test_competing_processes_together_get_exactly_the_limit(storage: adapter.Kvs
     assert counts == dict.fromkeys(STRATEGIES, 12)
 
 
+@pytest.mark.quick_on("nodes")
 @each_strategy
 def test_costs_are_counted_until_the_limit_is_cleared(storage: adapter.KvstoreStorage, strategy: str) -> None:
     limiter, limit = STRATEGIES[strategy](storage), parse("5/day")
@@ -77,6 +78,7 @@ def test_costs_are_counted_until_the_limit_is_cleared(storage: adapter.KvstoreSt
     assert limiter.get_window_stats(limit, "user").remaining == 5
 
 
+@pytest.mark.quick_on("nodes")
 async def test_asynchronous_storage_shares_the_limits(storage: adapter.KvstoreStorage, address: str, key: str) -> None:
     shared, limit = storage_from_string(f"async+kvstore+{address}", key_prefix=key, timeout=30), parse("3/day")
     for strategy, kind in ASYNC_STRATEGIES.items():

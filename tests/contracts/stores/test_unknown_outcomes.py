@@ -111,6 +111,7 @@ def test_vote_with_an_unknown_outcome_can_be_repeated(relay, key):
         assert client.vote(key, "second").winner == "first"
 
 
+@pytest.mark.quick_on("nodes")
 @pytest.mark.parametrize(
     ("command", "value"),
     [

@@ -266,6 +266,7 @@ def test_run_does_not_start_the_command_while_the_lock_is_held(cli: Cli, name: s
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.quick_on("nodes")
 def test_run_renews_the_lease_while_the_command_runs(cli: Cli, name: str, runs: Runs) -> None:
     run = runs.start(
         cli, name, "--ttl", "1s", "--", "sh", "-c", f"while [ ! -e {runs.path('go')} ]; do sleep 0.05; done"
@@ -334,6 +335,7 @@ def _pause(run: subprocess.Popen[bytes]) -> None:
         run.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.quick_on("nodes")
 def test_losing_the_lock_kills_the_command_and_its_descendants(cli: Cli, name: str, runs: Runs) -> None:
     ignores_sigterm = Path(runs.path("stubborn.sh"))
     ignores_sigterm.write_text(f"trap '' TERM; echo $$ > {runs.path('grandchild')}; while :; do sleep 0.05; done")

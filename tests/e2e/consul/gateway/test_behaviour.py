@@ -48,6 +48,7 @@ def test_both_apis_share_keys_and_versions(gateway, client, folder):
     assert client.get(key).expires_in is None
 
 
+@pytest.mark.quick_on("file")
 @pytest.mark.parametrize("query", ["kv/{}a?", "kv/{}?recurse", "kv/{}?keys&separator=/"])
 def test_a_blocking_query_wakes_on_every_kind_of_change(gateway, other_gateway, client, threads, folder, query):
     key = f"{folder}a"
@@ -68,6 +69,7 @@ def test_a_blocking_query_wakes_on_every_kind_of_change(gateway, other_gateway, 
         assert time.monotonic() - started < 100
 
 
+@pytest.mark.quick_on("file")
 @pytest.mark.parametrize("behavior", ["release", "delete"])
 def test_an_expired_session_loses_all_its_keys_although_nobody_reads_them(gateway, client, folder, behavior):
     session = gateway.new_session(TTL="1h", Behavior=behavior, LockDelay="60s")
@@ -157,6 +159,7 @@ def test_a_gateway_with_another_state_prefix_leaves_a_lock_alone(gateway, endpoi
     assert gateway.entry(f"{folder}keys/leader")["Session"] == session
 
 
+@pytest.mark.quick_on("file")
 def test_concurrent_writers_on_two_gateways_lose_no_update(gateway, other_gateway, threads, folder):
     key = f"{folder}counter"
     gateway.put(f"kv/{key}", b"0")
@@ -223,6 +226,7 @@ def test_callers_can_neither_see_nor_change_the_state_keys(endpoints, client, fo
         assert [entry.key for entry in client.list(folder)] == [f"{state}sessions/{session}"]
 
 
+@pytest.mark.quick_on("file")
 def test_many_sessions_that_end_together_are_swept_despite_garbage_in_the_state(gateway, client, threads, folder):
     def hold_a_key(number):
         session = gateway.new_session(Behavior="delete")
