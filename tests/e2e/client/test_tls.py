@@ -120,6 +120,7 @@ assert client.get("late/n").text == "300"
 """
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     "patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
 )

@@ -23,6 +23,10 @@ _NotApplied = (
 Failure = _NotApplied | requests.TimedOut | requests.Unknown
 KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
 READ_BEFORE_RETRY = "The write may have been applied, or may still be applied later. Read the key before you retry."
+RETRY_AFTER_S_MAX = 5.0
+"""The longest delay that is suggested after a queue has rejected a request. One slow write can inflate a queue's
+estimate to minutes, and a client gives up at once if the delay exceeds its timeout.
+"""
 
 
 def failure_problem(
@@ -47,7 +51,7 @@ def failure_problem(
             return Problem.from_error(conflict_error(outcome, verb, condition))
         case requests.NodeOverloaded(retry_after_s=wait_s):
             detail = f"Overloaded: too many requests are queued to finish this one in time. Nothing was {verb}."
-            problem = overloaded(f"{detail} Try again later.", wait_s)
+            problem = overloaded(f"{detail} Try again later.", min(wait_s, RETRY_AFTER_S_MAX))
             problem.explicit_outcome = no_change
             return problem
         case requests.NoDiskSpace(reason=reason):

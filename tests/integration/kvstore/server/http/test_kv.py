@@ -232,6 +232,7 @@ INJECTED_VERSION = 0x016A40D100000000
          {"code": "outcome-unknown", "outcome": "unknown", "needed": 2, "got": 1, "version": VERSION_TEXT}),
         (Unknown(2, 0, (), None), 504, {"code": "outcome-unknown", "outcome": "unknown", "version": None}),
         (NodeOverloaded(1.5), 503, {"code": "overloaded", "outcome": "not-applied"}),
+        (NodeOverloaded(90.0), 503, {"code": "overloaded", "retry_after_s": 5}),
         (NoDiskSpace("Disk full: the disk is full"), 507,
          {"code": "disk-full", "outcome": "not-applied",
           "detail": "Disk full: the disk is full. Nothing was written. Other nodes may have free disk space."}),
