@@ -66,6 +66,16 @@ class NodeHealth:
         self._reasons: dict[HealthFlag, str] = {}
         self.on_healthy = on_healthy
         """Called when the last health flag of this node has been cleared."""
+        self.trusts_own_data = False
+        """True once this node has waited a while for its startup check, on the data directory of its previous run."""
+
+    @property
+    def serves_weak_alone(self) -> bool:
+        """True if this node was restarted without a majority, and serves weak requests until its peers verify it.
+
+        It does not vote in that time: it reads its own replica, and stores writes as pending writes.
+        """
+        return self.trusts_own_data and self.flags == HealthFlag.UNVERIFIED
 
     def set_flag(self, flag: HealthFlag, reason: str) -> None:
         self._reasons[flag] = reason
