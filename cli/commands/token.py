@@ -98,6 +98,12 @@ def token_command() -> None:
     help="Lifetime of the token, such as 12h or 90d. [default: never]",
 )
 @option(
+    "--offline",
+    type=ParsedType("duration", parse_seconds),
+    help="Let a node that cannot reach a majority accept the token for weak and eventual requests for this long, such "
+    "as 24h. A revocation can take as long to reach that node.",
+)
+@option(
     "--out",
     type=NewPath(path_type=Path),
     metavar="FILE",
@@ -107,7 +113,13 @@ def token_command() -> None:
 @output_option("With json, print all fields of the token. Otherwise only the token is printed, even to a pipe.")
 @click.pass_obj
 def create_command(
-    options: CliOptions, *, name: str, allow: tuple[PermissionGrant, ...], expires: float | None, out: Path | None
+    options: CliOptions,
+    *,
+    name: str,
+    allow: tuple[PermissionGrant, ...],
+    expires: float | None,
+    offline: float | None,
+    out: Path | None,
 ) -> None:
     """Create a token called NAME and print it.
 
@@ -117,6 +129,8 @@ def create_command(
     out = None if str(out) == "-" else out
     if expires is not None:
         request_body["expires"] = duration_text(expires)
+    if offline is not None:
+        request_body["offline"] = duration_text(offline)
     if out is None:
         created = _create_token(options, request_body)
     else:
@@ -130,6 +144,8 @@ def create_command(
     sys.stdout.flush()
     validity = f"until {created['expires_at']}" if created["expires_at"] else "until it is revoked"
     location = "Save it now, because it is not shown again" if out is None else f"Its only copy is in {out}"
+    if created.get("offline"):
+        validity += f", with an offline time of {created['offline']}"
     permissions = ", ".join(created["allow"]) or "none (see --allow)"
     note(f"The token {created['name']} is valid {validity}. Permissions: {permissions}. {location}.")
 
@@ -172,9 +188,9 @@ def _new_file(path: Path) -> Iterator[TextIO]:
 @common_options
 @click.pass_obj
 def list_command(options: CliOptions) -> None:
-    """List the tokens with their permissions and expiry times."""
+    """List the tokens with their permissions, expiry times and offline times."""
     tokens = with_nodes(options, lambda nodes: nodes.get_json(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
-    columns = ("name", "allow", "expires_at", "expired", "created_by")
+    columns = ("name", "allow", "expires_at", "expired", "created_by", "offline")
     show_rows("tokens", [_format_token(token, options) for token in tokens], columns, options.output)
 
 
@@ -185,7 +201,8 @@ def list_command(options: CliOptions) -> None:
 def revoke_command(options: CliOptions, *, name: str) -> None:
     """Revoke the token called NAME.
 
-    Every node rejects the token within 5 seconds. The exit code is 3 if there is no such token.
+    Every node rejects the token within 5 seconds, but a node that is cut off can accept an offline token until its
+    offline time is over. The exit code is 3 if there is no such token.
     """
     revoked = _send_change(options, "revoking the token", "DELETE", f"{TOKENS}/{quote(name, safe='')}")
     show_fields({"name": revoked["name"], "revoked": True}, options.output)
@@ -225,4 +242,5 @@ def _format_token(token: Token, options: CliOptions) -> Token:
     if wants_json(options.output):
         return token
     expires_at = re.sub(r"\.\d+", "", token["expires_at"] or "never")
-    return {**token, "allow": " ".join(token["allow"]) or "-", "expires_at": expires_at}
+    offline = token.get("offline") or "-"  # Older nodes do not send this field.
+    return {**token, "allow": " ".join(token["allow"]) or "-", "expires_at": expires_at, "offline": offline}

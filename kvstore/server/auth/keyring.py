@@ -3,6 +3,9 @@
 The node repeatedly reads the token table with strong consistency. The result is valid for VALID_FOR_S from the *start*
 of the read, and a node without a valid result rejects tokens. A revoked token therefore stops working on every node
 within that time, even if messages are delayed or lost.
+
+An offline token is the exception. The node accepts it for weak and eventual requests until its offline time has passed
+since the last successful read, or until a weak read shows that it was revoked.
 """
 
 from __future__ import annotations
@@ -11,15 +14,16 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import structlog
 
 from kvstore.api.text_files import read_token
-from kvstore.cluster.model.locks.register import NotChanged, Register
 from kvstore.cluster.runtime.tasks import set_result_once
-from kvstore.server.auth import tokens
+from kvstore.server.auth import saved_tokens, tokens
 from kvstore.server.auth.permissions import ALL_PERMISSIONS, PermissionSet
+from kvstore.server.auth.saved_tokens import SavedTokens
+from kvstore.server.auth.tokens import TableVersion, TokenRecord
 
 VALID_FOR_S = 4.0
 """How long a node trusts its cached table of access tokens, counted from when it started to read the table. A revoked
@@ -45,6 +49,7 @@ class Caller(NamedTuple):
     """The name of the caller's access token, or None if the caller has no token."""
     permissions: PermissionSet
     expires_ms: int | None = None
+    offline_ms: int | None = None
 
 
 AUTH_DISABLED = Caller(None, ALL_PERMISSIONS)
@@ -55,22 +60,53 @@ ROOT = Caller(tokens.ROOT, ALL_PERMISSIONS)
 """The identity given to a request that carries the node's root token, from --root-token-file."""
 
 
+class TokenStore(Protocol):
+    """Gives a node the cluster's token table, and a place in its own data directory for a copy."""
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster that this node belongs to."""
+
+    async def read_strongly(self, timeout_s: float) -> TableVersion | None:
+        """Return the current table, or None if no majority replied."""
+
+    async def read_weakly(self, timeout_s: float) -> TableVersion | None:
+        """Return the table of the nearest replica, which may be outdated or uncommitted, or None if none replied."""
+
+    def load(self) -> bytes:
+        """Return the bytes that were last saved, or empty bytes."""
+
+    def save(self, encoded: bytes) -> None:
+        """Queue the bytes for the node's next commit."""
+
+
 class Keyring:
     """Looks up access tokens in this node's cached token table, and keeps that table and the root token up to date."""
 
-    def __init__(self, root_file: Path, register: Callable[[], Register], wall_ms: Callable[[], int]) -> None:
-        """Create the cache of access tokens, and read the root token from `root_file`.
-
-        `register` returns the replicated value in which the cluster stores its token table. It raises NotChanged while
-        this node is not a cluster member.
-        """
+    def __init__(self, root_file: Path, store: TokenStore, wall_ms: Callable[[], int]) -> None:
+        """Create the cache of access tokens, and read the root token from `root_file`."""
         self._root_file = root_file
-        self._register = register
+        self._store = store
         self._wall_ms = wall_ms
         self._loop = asyncio.get_running_loop()
         self._root_digest = b""
         self._root_error = ""
-        self._table: bytes | None = None
+        self._adopted: TableVersion | None = None
+        """The result of a strong read that the cache matches exactly, if there is one."""
+        self._version = 0
+        """The version of the table at the last strong read."""
+        self._checked_version = 0
+        """The version of the newest table that has been checked for revocations."""
+        self._read_s = self._loop.time()
+        self._read_ms = 0
+        self._is_failing = False
+        self._offline_tokens: list[TokenRecord] = []
+        self._revoked: set[bytes] = set()
+        """The digests of the tokens whose revocation only a weak read has shown."""
+        self._saved: SavedTokens | None = None
+        self._saved_s = float("-inf")
+        self._has_stored_copy = bool(store.load())
+        self._rows: list[TokenRecord] = []
         self._by_digest: dict[bytes, Caller] = {}
         self.callers_by_header: dict[str, Caller] = {}
         """Maps Authorization headers to their callers, so that a known access token is not hashed again. The cache is
@@ -102,6 +138,39 @@ class Keyring:
         """
         return now_ms < self.valid_until_ms and self._loop.time() < self.valid_until_s
 
+    def is_revoked(self, secret: str) -> bool:
+        """Return True if this node has learned since its last strong read that an access token was revoked."""
+        return tokens.digest_of(secret) in self._revoked
+
+    def latest_time_ms(self, now_ms: int) -> int:
+        """Return the wall time `now_ms`, or a later time if the wall clock was set back since the last strong read."""
+        return max(now_ms, self._read_ms + self._monotonic_age_ms())
+
+    def is_within_offline_time(self, token: Caller | TokenRecord, now_ms: int) -> bool:
+        return token.offline_ms is not None and self.latest_time_ms(now_ms) < self._read_ms + token.offline_ms
+
+    def has_valid_offline_token(self, now_ms: int) -> bool:
+        return any(
+            self.is_within_offline_time(token, now_ms) and not token.is_expired(self.latest_time_ms(now_ms))
+            for token in self._offline_tokens
+        )
+
+    def _monotonic_age_ms(self) -> int:
+        return int(1000 * (self._loop.time() - self._read_s))
+
+    async def load(self) -> None:
+        """Load the offline tokens that the node saved in its previous run. Call this before it serves requests."""
+        now_ms = self._wall_ms()
+        saved = saved_tokens.decode(self._store.load(), self._store.cluster_id, now_ms)
+        if saved is None:
+            return
+        self._saved = saved
+        self._version = self._checked_version = saved.version
+        self._read_ms = saved.read_ms
+        self._read_s = self._loop.time() - saved.age_at(now_ms) / 1000
+        self._set_tokens(saved.tokens)
+        await self._refresh()  # A token may have been revoked while the node was down.
+
     def request_refresh(self) -> asyncio.Future[bool]:
         """Request an early reload of the access token table. Return a future that is True if the reload succeeds."""
         self._waiters.append(self._loop.create_future())
@@ -115,7 +184,7 @@ class Keyring:
             self._waiters = []
             self._refresh_requested.clear()
             self._read_root()
-            succeeded = await self._read_table()
+            succeeded = await self._refresh()
             for waiter in waiters:
                 set_result_once(waiter, succeeded)
             await asyncio.sleep(MIN_PAUSE_S)
@@ -123,22 +192,85 @@ class Keyring:
                 async with asyncio.timeout(REFRESH_INTERVAL_S if succeeded else RETRY_S):
                     await self._refresh_requested.wait()
 
+    async def _refresh(self) -> bool:
+        """Read the token table, and return True if a majority confirmed it."""
+        succeeded = await self._read_table()
+        if not succeeded and self._offline_tokens:
+            await self._apply_revocations()
+        is_first_failure = not succeeded and not self._is_failing
+        self._is_failing = not succeeded
+        if self._offline_tokens:
+            if is_first_failure or self._is_save_due():
+                self._save()
+        elif self._has_stored_copy and (succeeded or self._saved is not None):
+            self._store.save(b"")
+            self._saved = None
+            self._has_stored_copy = False
+        return succeeded
+
     async def _read_table(self) -> bool:
         started_s = self._loop.time()
         started_ms = self._wall_ms()
-        try:
-            table = await self._register().read(READ_TIMEOUT_S)
-        except NotChanged:
+        found = await self._store.read_strongly(READ_TIMEOUT_S)
+        if found is None:
             return False
-        if table != self._table:
-            rows = tokens.decode(table)
-            self._table = table
-            self._by_digest = {row.digest: Caller(row.name, PermissionSet(row.grants), row.expires_ms) for row in rows}
-            self.callers_by_header.clear()
+        if found != self._adopted:
+            self._set_tokens(tokens.decode(found.table))
+            self._adopted = found
+            self._revoked.clear()
+        self._version = self._checked_version = found.version
         self.generation += 1
+        self._read_s = started_s
+        self._read_ms = started_ms
         self.valid_until_s = started_s + VALID_FOR_S
         self.valid_until_ms = started_ms + int(VALID_FOR_S * 1000)
         return True
+
+    async def _apply_revocations(self) -> None:
+        """Remove the tokens that are missing from a newer table. No token is added, as that table may never commit."""
+        found = await self._store.read_weakly(READ_TIMEOUT_S)
+        if found is None or found.version <= self._checked_version:
+            return
+        self._checked_version = found.version
+        if revoked := self._by_digest.keys() - {row.digest for row in tokens.decode(found.table)}:
+            self._revoked |= revoked
+            self._adopted = None
+            self._set_tokens([row for row in self._rows if row.digest not in revoked])
+
+    def _set_tokens(self, rows: list[TokenRecord]) -> None:
+        self._rows = rows
+        self._by_digest = {
+            row.digest: Caller(row.name, PermissionSet(row.grants), row.expires_ms, row.offline_ms) for row in rows
+        }
+        self._offline_tokens = [row for row in rows if row.offline_ms]
+        self.callers_by_header.clear()
+        self.generation += 1
+
+    def _is_save_due(self) -> bool:
+        """Return True if the offline tokens have changed, or their saved age is out of date.
+
+        A node without a majority keeps saving until every offline time is over, so that a restart with a wall clock
+        that was set back cannot return the time that has passed.
+        """
+        saved = self._saved
+        if saved is None or saved.tokens != self._offline_tokens:
+            return True
+        if self._loop.time() < self._saved_s + saved_tokens.save_interval_s(saved.tokens):
+            return False
+        return saved.read_ms != self._read_ms or any(saved.age_ms < (token.offline_ms or 0) for token in saved.tokens)
+
+    def _save(self) -> None:
+        self._saved = SavedTokens(
+            self._store.cluster_id,
+            self._version,
+            self._offline_tokens,
+            self._read_ms,
+            self._wall_ms(),
+            self._monotonic_age_ms(),
+        )
+        self._saved_s = self._loop.time()
+        self._has_stored_copy = True
+        self._store.save(self._saved.encode())
 
     def _read_root(self) -> None:
         try:

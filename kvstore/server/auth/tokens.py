@@ -10,6 +10,7 @@ import re
 import secrets
 from collections.abc import Callable
 from hashlib import sha256
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,9 +38,20 @@ class TokenRecord(msgspec.Struct, frozen=True):
     created_by: str | None = None
     """The name of the access token that was used to create this one, or None if authentication was off at that time."""
     expires_ms: int | None = None
+    offline_ms: int | None = None
+    """For how long after its last strong read of the table a node accepts this token for weak and eventual requests.
+    Older releases ignore this field, and drop it when they rewrite the table.
+    """
 
     def is_expired(self, now_ms: int) -> bool:
         return self.expires_ms is not None and self.expires_ms <= now_ms
+
+
+class TableVersion(NamedTuple):
+    """The encoded token table with its version, which is 0 if the table has never been written."""
+
+    version: int
+    table: bytes | None
 
 
 def new_secret() -> str:
@@ -77,7 +89,7 @@ async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
         return None if len(new_table) > TABLE_BYTES_MAX or any(row.name == token.name for row in rows) else new_table
 
     rows = decode((await register.change(with_token, timeout_s)).value)
-    if token in rows:
+    if any(row.digest == token.digest for row in rows):
         return
     if any(row.name == token.name for row in rows):
         detail = (
@@ -109,11 +121,14 @@ async def remove(register: Register, matches: Callable[[TokenRecord], bool], tim
     Raises RegisterError if the token table cannot be read or updated.
     """
     token = next(filter(matches, decode(await register.read(timeout_s))), None)
+    if token is None:
+        return None
 
     def without_token(table: bytes | None, _: int) -> bytes | None:
         rows = decode(table)
-        return msgspec.msgpack.encode([row for row in rows if row != token]) if token in rows else None
+        # Only digests are compared, because an older release may have dropped a field since the table was read.
+        kept = [row for row in rows if row.digest != token.digest]
+        return msgspec.msgpack.encode(kept) if len(kept) < len(rows) else None
 
-    if token is not None:
-        await register.change(without_token, timeout_s)
+    await register.change(without_token, timeout_s)
     return token

@@ -188,9 +188,14 @@ class ClusterView:
             "purge_held_back_by": sorted(set(cluster.tombstone_gc.blocked_by.values())),
         }
 
-    def not_ready_reasons(self) -> Sequence[str]:
-        """Return the reasons why this node should not receive requests, or an empty list if it is ready."""
-        reasons = self._own_health_problems()
+    def not_ready_for_weak_reasons(self) -> Sequence[str]:
+        """Return the reasons why this node should not receive weak and eventual requests, which need no quorum."""
+        serves_alone = self._cluster.health.serves_weak_alone and self._not_serving_reason() is None
+        return [*(() if serves_alone else self._own_health_problems()), *self._lifecycle_problems()]
+
+    def _lifecycle_problems(self) -> list[str]:
+        """Return the reasons for rejecting requests while the node stops, a restore runs, or the cluster forms."""
+        reasons = []
         if self._is_draining():
             reasons.append("this node is stopping and is finishing the requests in progress")
         if self._not_serving_reason() is not None:
@@ -202,6 +207,13 @@ class ClusterView:
             reasons.append(
                 f"the cluster is still starting and is waiting for these members to report their zones: {waiting}"
             )
+        return reasons
+
+    def not_ready_reasons(self) -> Sequence[str]:
+        """Return the reasons why this node should not receive requests, or an empty list if it is ready."""
+        reasons = self._own_health_problems() + self._lifecycle_problems()
+        if self._not_serving_reason() is not None:
+            return reasons
         members = self._membership.topology.members
         missing = [member.name for member in members if not self._transport.is_connected(member.node_id)]
         if missing and self._clock.monotonic_s() < self._peer_wait_deadline_s:

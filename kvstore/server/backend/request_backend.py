@@ -30,6 +30,7 @@ from kvstore.cluster.transactions.outcomes import TransactionOutcome, Transactio
 from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
 from kvstore.server.backend.membership_state import MembershipState
+from kvstore.server.backend.token_store import NodeTokenStore
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.stats.collector import collect_cluster_stats
 from kvstore.storage.ballot import unix_ms_of
@@ -62,6 +63,10 @@ class NodeBackend:
     def admin(self) -> MembershipAdmin:
         """The service that plans and commits membership changes."""
         return self._cluster.admin
+
+    @property
+    def token_store(self) -> NodeTokenStore:
+        return NodeTokenStore(self._state, self._cluster)
 
     def _unavailable(self, needed: int) -> ReplicasUnavailable:
         return ReplicasUnavailable(needed, 0, (), self._state.not_serving_reason() or "")

@@ -49,17 +49,18 @@ KEY_PREFIXES = (paths.KEYS, *ATOMIC_PATHS)
 
 LOCK = Requirement(Scope.NAME, (Permission.LOCK,))
 ADMIN_NAME = Requirement(Scope.NAME, (Permission.ADMIN,))
-READ_KEY = Requirement(Scope.KEY, (Permission.READ,))
-READ_SOME = Requirement(Scope.PREFIX, (Permission.READ,))
+READ_KEY = Requirement(Scope.KEY, (Permission.READ,), allows_offline=True)
+READ_SOME = Requirement(Scope.PREFIX, (Permission.READ,), allows_offline=True)
 LOCK_SOME = Requirement(Scope.PREFIX, (Permission.LOCK,))
 ADMIN_SOME = Requirement(Scope.PREFIX, (Permission.ADMIN,))
-READ_WRITE_PREFIX = Requirement(Scope.WHOLE_PREFIX, (Permission.WRITE, Permission.READ))
+READ_WRITE_PREFIX = Requirement(Scope.WHOLE_PREFIX, (Permission.WRITE, Permission.READ), allows_offline=True)
 READ_ALL = Requirement(Scope.EVERYTHING, (Permission.READ,))
 ADMIN = Requirement(Scope.EVERYTHING, (Permission.ADMIN,))
 PER_OPERATION = Requirement(Scope.EACH)
-ANY_TOKEN = Requirement(Scope.NOTHING)
-HEALTH = Requirement(Scope.HEALTH)
-METRICS = Requirement(Scope.METRICS)
+PER_BATCH_OPERATION = Requirement(Scope.EACH, allows_offline=True)
+ANY_TOKEN = Requirement(Scope.NOTHING, allows_offline=True)
+HEALTH = Requirement(Scope.HEALTH, allows_offline=True)
+METRICS = Requirement(Scope.METRICS, allows_offline=True)
 PUBLIC = Requirement(Scope.ANYBODY)
 
 RouteGroup = dict[str, RoutesByMethod]
@@ -96,7 +97,7 @@ def _key_routes(service: HttpService) -> RouteGroup:
     kv = KeyHandlers(service)
 
     def requires(spec: OperationSpec[Any]) -> Requirement:
-        return Requirement(Scope.NAME, permissions_of(spec))
+        return Requirement(Scope.NAME, permissions_of(spec), allows_offline=spec in (GET, PUT, DELETE))
 
     def write(
         spec: OperationSpec[Any], serve: Callable[[RequestContext], Awaitable[Response | None]], **more: Any
@@ -189,7 +190,7 @@ def _multi_key_routes(service: HttpService, streams: WatchStreams) -> RouteGroup
         paths.CALLS: {"POST": calls},
         paths.TXN: {"POST": txn},
         paths.HELD_LOCKS: get(with_metrics(service.metrics, "list", locks.LOCKS.list_held), LOCK_SOME, "locks", "lock"),
-        paths.BATCH: {"POST": recorded(post_batch, BATCH_BODY_BYTES_MAX, PER_OPERATION, "batch", _json_body)},
+        paths.BATCH: {"POST": recorded(post_batch, BATCH_BODY_BYTES_MAX, PER_BATCH_OPERATION, "batch", _json_body)},
     }
 
 
@@ -246,6 +247,7 @@ def _node_routes(service: HttpService, reference: ReferenceHandlers) -> RouteGro
     return {
         "/livez": _get_and_head(Route(status.live, HEALTH, VITAL, no_query)),
         "/readyz": _get_and_head(Route(status.ready, HEALTH, VITAL, no_query)),
+        "/readyz/weak": _get_and_head(Route(status.ready_for_weak, HEALTH, VITAL, no_query)),
         "/metrics": _get_and_head(Route(status.metrics, METRICS, VITAL, no_query)),
         "/": _get_and_head(Route(reference.home, ANY_TOKEN, NODE, no_query)),
         "/openapi.json": _get_and_head(Route(reference.openapi, ANY_TOKEN, NODE, no_query)),

@@ -13,7 +13,6 @@ from kvstore.api.addresses import host_name
 from kvstore.cluster.link.handshake import misdirected_response
 from kvstore.cluster.link.tls_batching import BatchingTlsFactory
 from kvstore.cluster.locks.service import ClusterLocks
-from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring
@@ -101,7 +100,7 @@ class HttpServer:
         audit = AuditLog(config.audit_log) if config.audit_log else None
         access = None
         if config.root_token_file is not None:
-            keyring = Keyring(config.root_token_file, lambda: backend.register(TOKENS_KEY), wall_ms)
+            keyring = Keyring(config.root_token_file, backend.token_store, wall_ms)
             access = AccessControl(config, keyring, view, wall_ms)
         self.service: HttpService = HttpService(
             backend=backend,
@@ -148,6 +147,8 @@ class HttpServer:
         self._tls = tls
         if tls is not None:
             self._protocol_factory = BatchingTlsFactory(tls, self._listener, lambda _: HTTPS_ONLY)
+        if self.service.access is not None:
+            await self.service.access.keyring.load()
         http = self._config.http
         self._sockets = await ListeningSockets.open(self._protocol_factory, addresses or http.host, http.port)
         self.service.overload.lag.start()

@@ -57,7 +57,8 @@ def test_token_is_created_used_listed_and_revoked(cli: Cli, tmp_path: Path) -> N
 
 def test_revoke_rejects_a_token_in_place_of_its_name(cli: Cli) -> None:
     token = cli("token", "create", "lasting", "--expires=never", "--out=-").out.decode().strip()
-    assert cli("token", "whoami", KVSTORE_TOKEN=token).json() == {"name": "lasting", "allow": [], "expires_at": None}
+    identity = {"name": "lasting", "allow": [], "expires_at": None, "offline": None}
+    assert cli("token", "whoami", KVSTORE_TOKEN=token).json() == identity
     rejected = cli("token", "revoke", token)
     assert (rejected.code, "whoami" in rejected.err, token in rejected.err) == (ExitCode.USAGE, True, False)
 

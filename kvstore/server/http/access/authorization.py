@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 from aiohttp import hdrs
 
+from kvstore.api import request_ids
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.operations import OperationSpec
 from kvstore.api.paths import CONSOLE, KEYS, LIVE
@@ -25,8 +26,8 @@ from kvstore.server.auth.tokens import SECRET
 from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.access.identification import identity_header
-from kvstore.server.http.parsing.conditions import KV_FENCE, fence_from_headers
-from kvstore.server.http.parsing.parameters import QueryParser
+from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, KV_FENCE, fence_from_headers
+from kvstore.server.http.parsing.parameters import QueryParams, QueryParser
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem
 
@@ -46,6 +47,9 @@ HOW_TO_AUTHENTICATE = (
     "Create a token with `kvstore token create`."
 )
 TOKENS_UNCONFIRMED = "this node cannot verify tokens, because it cannot reach a majority of the nodes that store them"
+CREATE_OFFLINE = "A token that is created with `--offline` keeps working for weak and eventual requests."
+OFFLINE_TIME_OVER = "The `--offline` time of this token has passed since the node last read the tokens."
+OFFLINE_IS_WEAK_ONLY = "The `--offline` time of this token applies only to weak and eventual requests."
 
 _CachedAuthorization = tuple[Caller, tuple[str, ...], int, float, int]
 """A cached permission check, reused for key reads or writes with the same headers. Without it a GET is 5 % slower.
@@ -92,6 +96,10 @@ class Requirement(NamedTuple):
     scope: Scope
     permissions: tuple[Permission, ...] = ()
     """If the scope needs permissions and there are none, every request is denied."""
+    allows_offline: bool = False
+    """Whether a node that cannot read the token table accepts offline tokens. If the route has a consistency level,
+    this applies only to weak and eventual requests.
+    """
 
     @property
     def permission(self) -> Permission | None:
@@ -133,6 +141,8 @@ class AuthContext(Protocol):
     parse_cache: dict[Any, Any]
     started_s: float
     token_refresh_succeeded: bool | None
+    is_offline: bool
+    params: QueryParams
 
     @property
     def route(self) -> ProtectedRoute | None:
@@ -191,14 +201,16 @@ class AccessControl:
             if is_cache_valid and rest_of_path.startswith(prefixes):
                 context.caller = caller
                 return
-        scope, permissions = route.requires
+        scope, permissions, _ = route.requires
         if scope in self._open_scopes:
             return
-        context.caller = self.authenticate(context)
+        context.caller = self.authenticate(context, route)
         if not permissions and scope not in _SCOPES_WITHOUT_PERMISSIONS:
             raise self._undeclared_permissions()
         for permission in permissions:
             self._check_permission(context, route, permission, rest_of_path)
+        if context.is_offline:
+            return  # The result depends on the query, so it must not be cached with the headers.
         if is_key_route and len(permissions) == 1 and context.parse_cache and not is_cache_valid:
             # The parse cache is not empty, so these headers have been seen before and are worth caching a result for.
             context.parse_cache[route.kind] = self._cache_entry(context.caller, permissions[0])
@@ -283,7 +295,7 @@ class AccessControl:
         )
         return Problem("forbidden", detail, headers=INSUFFICIENT_SCOPE, needs=str(grant))
 
-    def authenticate(self, context: AuthContext) -> Caller:
+    def authenticate(self, context: AuthContext, route: ProtectedRoute) -> Caller:
         """Return the caller that the request's access token identifies, if the token is valid now.
 
         Raises Problem if the token is missing or invalid, or TokenRefreshNeeded if the check must be repeated later.
@@ -293,11 +305,33 @@ class AccessControl:
         if caller is not ROOT:
             now_ms = self._wall_ms()
             if not self.keyring.is_fresh(now_ms):
-                raise self._cannot_verify(context)
+                if not self.keyring.is_within_offline_time(caller, now_ms):
+                    raise self._cannot_verify(context, OFFLINE_TIME_OVER if caller.offline_ms else CREATE_OFFLINE)
+                if not self._needs_no_majority(context, route):
+                    raise self._cannot_verify(context, OFFLINE_IS_WEAK_ONLY)
+                context.is_offline = True
+                now_ms = self.keyring.latest_time_ms(now_ms)
             if caller.expires_ms is not None and caller.expires_ms <= now_ms:
                 explanation = f"the token {caller.name} expired at {rfc3339(caller.expires_ms)}"
                 raise self._invalid_token(context, "expired", explanation)
         return caller
+
+    def _needs_no_majority(self, context: AuthContext, route: ProtectedRoute) -> bool:
+        """Return True if an offline token is enough for this request."""
+        if not route.requires.allows_offline:
+            return False
+        if not route.query_parser.has_level:
+            return True
+        request = context.request
+        is_admitted = context.route is not None
+        params = context.params if is_admitted else route.query_parser.parse(context.query, self._view.topology.n)
+        if params.level is Level.STRONG:
+            return False
+        if request.method in ("GET", "HEAD"):
+            return True
+        # The handler rejects an automatic idempotency key on a weak write, and the client then retries without one.
+        is_automatic = params.idempotency in ("auto", request_ids.LOGGED)
+        return is_automatic or not (params.idempotency or IDEMPOTENCY_KEY in request.headers)
 
     def _look_up_caller(self, context: AuthContext, header: str) -> Caller:
         if not header:
@@ -309,14 +343,15 @@ class AccessControl:
         secret = secret_from_authorization(header)
         caller = self.keyring.find(secret)
         if caller is None:
-            if SECRET.fullmatch(secret) and not context.token_refresh_succeeded and context.caller.name is None:
-                raise self._cannot_verify(context)
+            may_be_new = SECRET.fullmatch(secret) and not context.token_refresh_succeeded
+            if may_be_new and context.caller.name is None and not self.keyring.is_revoked(secret):
+                raise self._cannot_verify(context, CREATE_OFFLINE)
             raise self._invalid_token(context, "wrong", "the token is unknown to this cluster, or was revoked")
         if len(self.keyring.callers_by_header) < CACHED_HEADERS_MAX:
             self.keyring.callers_by_header[header] = caller
         return caller
 
-    def _cannot_verify(self, context: AuthContext) -> Exception:
+    def _cannot_verify(self, context: AuthContext, advice: str) -> Exception:
         """Return the exception for an access token that cannot be verified without reloading the token table.
 
         The exception is TokenRefreshNeeded if the request can still wait for the reload, and a 503 error otherwise.
@@ -327,7 +362,7 @@ class AccessControl:
         return Problem(
             "quorum-unavailable",
             f"Quorum unavailable: {TOKENS_UNCONFIRMED}. Nothing was done. Try another node, or use the root token, "
-            "which works without a majority.",
+            f"which works without a majority. {advice}",
         )
 
     def _invalid_token(self, context: AuthContext, metric_reason: str, explanation: str) -> InvalidToken:

@@ -200,7 +200,7 @@ async def transact(
     sessions.attach(context)
     is_optional = context.params.idempotency == "auto"
     keys.reject_weak_automatic_key(context)
-    context.params = context.params.at_strong_level(context.service.view.topology.majority)
+    context.upgrade_to_strong()
     needed = context.params.writes_needed
     idempotency_key = None if fingerprints is None else keys.idempotency_key_of(context, fingerprints)
     too_large, sizes, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)

@@ -1,6 +1,7 @@
 """Handles the routes that report on a node and its cluster, and the route for a manual repair.
 
-These are /livez, /readyz, /metrics, /v1/stats, /v1/repair, and the read-only routes about placement under /v1/cluster.
+These are /livez, /readyz, /readyz/weak, /metrics, /v1/stats, /v1/repair, and the read-only routes about placement under
+/v1/cluster.
 """
 
 from __future__ import annotations
@@ -33,10 +34,25 @@ async def live(context: RequestContext) -> Response:
 async def ready(context: RequestContext) -> Response:
     """Handle GET /readyz: respond with 503 and the reasons if clients should use another node."""
     service = context.service
-    access = context.service.access
-    draining = ("the node is stopping",) if service.overload.waiters.is_stopping else ()
+    access = service.access
     unconfirmed = () if access is None or access.keyring.is_fresh(service.wall_ms()) else (TOKENS_UNCONFIRMED,)
-    return _health_response("ready", (*draining, *service.view.not_ready_reasons(), *unconfirmed))
+    return _readiness_response(context, (*service.view.not_ready_reasons(), *unconfirmed))
+
+
+async def ready_for_weak(context: RequestContext) -> Response:
+    """Handle GET /readyz/weak: respond with 503 and the reasons if the node cannot serve weak and eventual requests."""
+    service = context.service
+    reasons = list(service.view.not_ready_for_weak_reasons())
+    if (access := service.access) is not None:
+        now_ms = service.wall_ms()
+        if not (access.keyring.is_fresh(now_ms) or access.keyring.has_valid_offline_token(now_ms)):
+            reasons.append(f"{TOKENS_UNCONFIRMED}, and it has no valid offline token")
+    return _readiness_response(context, reasons)
+
+
+def _readiness_response(context: RequestContext, reasons: Sequence[str]) -> Response:
+    draining = ("the node is stopping",) if context.service.overload.waiters.is_stopping else ()
+    return _health_response("ready", (*draining, *reasons))
 
 
 async def metrics(context: RequestContext) -> Response:

@@ -12,6 +12,7 @@ from typing import Annotated, cast
 
 from msgspec import Meta, Struct
 
+from kvstore.api.durations import shortest_duration_text
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX
 from kvstore.api.validation import invalid_parameter
@@ -36,6 +37,7 @@ request for each permitted prefix.
 CREATE_UNKNOWN = "The token may have been created, but its secret was not returned. Revoke it and create it again."
 REVOKE_UNKNOWN = "The token may still be valid. Revoke it again until that succeeds or the token is not found."
 _NAME = re.compile("[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
+_ADMIN_OF_ALL = PermissionGrant(Permission.ADMIN, "")
 
 
 class NewTokenBody(Struct, forbid_unknown_fields=True):
@@ -58,6 +60,15 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
             extra_json_schema={"override": {"anyOf": [{"use": "token lifetime"}, {"type": "null"}]}},
         ),
     ] = None
+    offline: Annotated[
+        str | None,
+        Meta(
+            description="For how long a node that cannot reach a majority keeps accepting the token for weak and "
+            "eventual requests, such as `24h`, up to ten years. A revocation can take that long to reach such a node. "
+            "Without `admin` for all keys, the caller can grant at most its own offline time.",
+            extra_json_schema={"override": {"anyOf": [{"use": "token lifetime"}, {"type": "null"}]}},
+        ),
+    ] = None
 
 
 async def create(context: RequestContext) -> Response:
@@ -73,15 +84,24 @@ async def create(context: RequestContext) -> Response:
         grants = tuple(dict.fromkeys(map(PermissionGrant.parse, new.allow)))
     except ValueError as error:
         raise invalid_parameter("allow", str(error)) from None
-    context.audit_entries = [{"name": name, "allow": list(map(str, grants))}]
+    offline_ms = None if new.offline is None else _offline_ms(new.offline)
+    audited_offline = {"offline_time": _duration_text(offline_ms)} if offline_ms else {}
+    context.audit_entries = [{"name": name, "allow": list(map(str, grants)), **audited_offline}]
     if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:
         raise access.permission_denied(caller, PermissionGrant(Permission.ADMIN, unmanaged.prefix))
+    if access is not None and not _may_grant_offline_time(caller, offline_ms):
+        problem = access.permission_denied(caller, _ADMIN_OF_ALL)
+        problem.detail = (
+            f"Permission denied: the token {caller.name} cannot grant a longer offline time than its own "
+            f"({_duration_text(caller.offline_ms) or 'none'}). No token was created. "
+            "Use a token that was created with `--allow admin`, or the root token."
+        )
+        raise problem
     secret = tokens.new_secret()
     now_ms = context.service.wall_ms()
     expiries = (caller.expires_ms, None if new.expires is None else now_ms + _lifetime_ms(new.expires))
-    token = TokenRecord(
-        name, tokens.digest_of(secret), grants, now_ms, caller.name, min(filter(None, expiries), default=None)
-    )
+    expires_ms = min(filter(None, expiries), default=None)
+    token = TokenRecord(name, tokens.digest_of(secret), grants, now_ms, caller.name, expires_ms, offline_ms)
     with _token_table(context, "changed", CREATE_UNKNOWN) as register:
         await tokens.add(register, token, context.params.timeout_s)
     return json_response(_describe_token(token, now_ms) | {"token": secret}, 201)
@@ -120,11 +140,21 @@ async def revoke(context: RequestContext) -> Response:
 
 
 async def whoami(context: RequestContext) -> Response:
-    """Handle GET /v1/whoami: respond with the name, permissions and expiry of the caller's token."""
-    name, rights, expires_ms = context.caller
+    """Handle GET /v1/whoami: respond with the name, permissions, expiry and offline time of the caller's token."""
+    caller = context.caller
     return json_response(
-        {"name": name, "allow": [*map(str, rights.grants)], "expires_at": expires_ms and rfc3339(expires_ms)}
+        {
+            "name": caller.name,
+            "allow": list(map(str, caller.permissions.grants)),
+            "expires_at": caller.expires_ms and rfc3339(caller.expires_ms),
+            "offline": _duration_text(caller.offline_ms),
+        }
     )
+
+
+def _may_grant_offline_time(caller: Caller, offline_ms: int | None) -> bool:
+    """Return True unless the administrator of a prefix would create a token that is harder to revoke than its own."""
+    return (offline_ms or 0) <= (caller.offline_ms or 0) or caller.permissions.can_administer(_ADMIN_OF_ALL)
 
 
 def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) -> PermissionGrant | None:
@@ -133,11 +163,7 @@ def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) 
     Managing an access token that has no permissions, such as one for monitoring, requires `admin` for all keys.
     """
     return next(
-        (
-            grant
-            for grant in grants or (PermissionGrant(Permission.ADMIN, ""),)
-            if not caller.permissions.can_administer(grant)
-        ),
+        (grant for grant in grants or (_ADMIN_OF_ALL,) if not caller.permissions.can_administer(grant)),
         None,
     )
 
@@ -166,6 +192,20 @@ def _lifetime_ms(text: str) -> int:
     return lifetime_ms
 
 
+def _offline_ms(text: str) -> int:
+    offline_ms = duration_ms("offline", text)
+    if not 0 < offline_ms <= TTL_S_MAX * 1000:
+        raise invalid_parameter(
+            "offline",
+            "the offline time must be above 0 and at most ten years; omit it for a token that needs a majority",
+        )
+    return offline_ms
+
+
+def _duration_text(ms: int | None) -> str | None:
+    return None if ms is None else shortest_duration_text(ms / 1000)
+
+
 @contextmanager
 def _token_table(context: RequestContext, verb: str, advice: str = "") -> Iterator[Register]:
     """Yield the replicated table of access tokens, and convert errors in reading or updating it to HTTP errors.
@@ -186,4 +226,5 @@ def _describe_token(token: TokenRecord, now_ms: int) -> dict[str, object]:
         "created_by": token.created_by,
         "expires_at": token.expires_ms and rfc3339(token.expires_ms),
         "expired": token.is_expired(now_ms),
+        "offline": _duration_text(token.offline_ms),
     }

@@ -61,7 +61,7 @@ def request_id_of(context: RequestContext, operation: bytes, value: bytes | None
     view = context.service.view
     if context.params.level is not Level.STRONG:
         reject_weak_automatic_key(context)
-        context.params = context.params.at_strong_level(view.topology.majority)
+        context.upgrade_to_strong()
     if not view.supports_request_ids():
         raise invalid_parameter(
             "idempotency",

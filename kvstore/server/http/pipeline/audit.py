@@ -42,6 +42,8 @@ def audit_lines(context: RequestContext, routes: RouteTable, response: Response 
         "right": route and route.requires.permission,
         "status": response and response.status,
     }
+    if context.is_offline:
+        line["offline"] = True
     if context.client.certificate:
         line["certificate"] = context.client.certificate
     if response is not None and REPLAYED in response.headers:

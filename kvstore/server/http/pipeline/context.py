@@ -105,8 +105,8 @@ class RequestContext:
 
     __slots__ = ("_dispatcher", "_idempotency", "_on_response", "_received_s", "_reservation", "admission",
                  "audit_entries", "body", "body_bytes", "caller", "client", "counts_as_latency", "ended_s", "is_call",
-                 "level", "name", "params", "parse_cache", "query", "request", "request_id", "route", "session",
-                 "started_s", "token_refresh_succeeded", "traced_keys")  # fmt: skip
+                 "is_offline", "level", "name", "params", "parse_cache", "query", "request", "request_id", "route",
+                 "session", "started_s", "token_refresh_succeeded", "traced_keys")  # fmt: skip
 
     name: Any
     """The decoded key or name in the path. The dispatcher sets it only for routes that have `parse_name`."""
@@ -131,6 +131,8 @@ class RequestContext:
         self.query = ""
         self.token_refresh_succeeded: bool | None = None
         """Whether the node could reload the cluster's access tokens for this request, or None if it did not have to."""
+        self.is_offline = False
+        """True if the node accepted an offline token for this request, because it could not read the token table."""
         self.audit_entries: Iterable[dict[str, object]] = ()
         """The operations in the request body. Each one becomes a line in the audit log."""
         self.traced_keys: Iterable[bytes] = ()
@@ -211,7 +213,14 @@ class RequestContext:
     def reauthenticate(self) -> None:
         """Check the request's access token again, because it may have been revoked during a wait. Raises Problem."""
         if (access := self.service.access) is not None:
-            access.authenticate(self)
+            assert self.route is not None
+            access.authenticate(self, self.route)
+
+    def upgrade_to_strong(self) -> None:
+        """Run the request at the strong level. Raises Problem if its token was accepted only as an offline token."""
+        self.params = self.params.at_strong_level(self.service.view.topology.majority)
+        if self.is_offline:
+            self.reauthenticate()
 
     # -- Reading the body --------------------------------------------------------------------------------------------
 
@@ -354,7 +363,7 @@ class RequestContext:
         """
         if self.route is None or self.route.replay is None or not self.idempotency.may_look_up:
             return None
-        if not isinstance(error, KvstoreError) or isinstance(error, InvalidToken):
+        if not isinstance(error, KvstoreError) or isinstance(error, InvalidToken) or self.is_offline:
             return None
         self.idempotency.may_look_up = False
         return self.route.replay(self, error)

@@ -20,7 +20,6 @@ def attach(context: RequestContext, key: bytes | None = None) -> None:
     least that version of the key. If the header cannot track the key, the request uses strong consistency instead.
     """
     text = context.request.headers.get(HEADER)
-    params = context.params
     if text is None:
         return
     try:
@@ -31,8 +30,8 @@ def attach(context: RequestContext, key: bytes | None = None) -> None:
     if key is not None:
         version = session.reserve(key)
         if version is None:
-            params = params.at_strong_level(context.service.view.topology.majority)
-        context.params = replace(params, at_least=max(params.at_least, version or 0))
+            context.upgrade_to_strong()
+        context.params = replace(context.params, at_least=max(context.params.at_least, version or 0))
 
 
 def reject(context: RequestContext) -> None:

@@ -48,7 +48,7 @@ async def create_token(node: HttpNode, *allow: str, creator: str = ROOT, **more:
 
 def required_permission(method: str, path: str) -> str | None:
     """Return the permission that the manual documents for a route. A route that is not listed here needs `admin:`."""
-    unrestricted = ("/", "*", "/openapi.json", "/livez", "/readyz", "/metrics")
+    unrestricted = ("/", "*", "/openapi.json", "/livez", "/readyz", "/readyz/weak", "/metrics")
     if path in (*unrestricted, "/v1/cluster", "/v1/stats", "/v1/whoami", "/v1/batch"):
         return None
     if path.startswith("/v1/snapshots"):

@@ -1,0 +1,57 @@
+"""Reads the cluster's token table for a node, and stores the node's own copy of the offline tokens."""
+
+from __future__ import annotations
+
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import TOKENS_KEY
+from kvstore.cluster.model.requests import ReadOk, ReadRequest
+from kvstore.cluster.node import ClusterNode
+from kvstore.server.auth.tokens import TableVersion
+from kvstore.server.backend.membership_state import MembershipState
+from kvstore.storage.engine import CorruptState, StorageError
+from kvstore.storage.record import Record
+
+OFFLINE_TOKENS = "offline_tokens"
+"""The node metadata key that stores an encoded SavedTokens, or nothing if no token has an offline time."""
+
+
+class NodeTokenStore:
+    """Implements the TokenStore protocol of auth/keyring.py."""
+
+    def __init__(self, state: MembershipState, cluster: ClusterNode) -> None:
+        self._state = state
+        self._cluster = cluster
+        self._services = cluster.services
+
+    @property
+    def cluster_id(self) -> str:
+        return self._state.topology().cluster_id
+
+    async def read_strongly(self, timeout_s: float) -> TableVersion | None:
+        return await self._read(Level.STRONG, self._state.topology().majority, timeout_s)
+
+    async def read_weakly(self, timeout_s: float) -> TableVersion | None:
+        if self._state.node_id not in self._state.topology().replicas_of(TOKENS_KEY):
+            return await self._read(Level.WEAK, 1, timeout_s)
+        # The database is read directly, because a replica rejects reads just after a restart.
+        try:
+            state = (await self._services.engine.load([TOKENS_KEY])).get(TOKENS_KEY)
+        except StorageError:
+            return None
+        return None if state is None or isinstance(state, CorruptState) else _table_in(state.record)
+
+    async def _read(self, level: Level, needed: int, timeout_s: float) -> TableVersion | None:
+        if not self._state.is_serving:
+            return None
+        found = await self._cluster.read(ReadRequest(TOKENS_KEY, level, needed, timeout_s))
+        return _table_in(found.record) if isinstance(found, ReadOk) else None
+
+    def load(self) -> bytes:
+        return self._services.engine.metadata.get(OFFLINE_TOKENS, b"")
+
+    def save(self, encoded: bytes) -> None:
+        self._services.commits.set_metadata(OFFLINE_TOKENS, encoded)
+
+
+def _table_in(record: Record | None) -> TableVersion:
+    return TableVersion(0, None) if record is None else TableVersion(record.version, record.value)
