@@ -5,16 +5,19 @@ from __future__ import annotations
 import shutil
 import socket
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvstore.api.addresses import HostPort
 from kvstore.cli.common.admin.local_ports import refuse_busy_ports
 from kvstore.cli.common.terminal.output import note
-from kvstore.tools.local.cluster import Layout, LocalCluster, free_layout, plain_environment
+from kvstore.tools.local.cluster import HOST, PROXIED_PORT_OFFSET, Layout, LocalCluster, free_layout, plain_environment
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
     from kvstore.client.async_client import AsyncClient
+    from kvstore.tools.verify.faults.links import LinkProxies
 
 REQUEST_TIMEOUT_S = 5.0
 """The timeout of the demo's clients, which is the same as an application's default."""
@@ -29,6 +32,8 @@ class DemoCluster(LocalCluster):
     """A client that knows all nodes and fails over between them, as an application's client would."""
     nodes: Nodes
     """A low-level HTTP client for the cluster's status endpoints."""
+    links: LinkProxies
+    """The proxies through which the nodes reach each other, so that the demo can cut the network."""
 
     def __init__(self, keep_data: bool, base_port: int | None = None) -> None:
         """Choose ports and create a temporary directory, without starting the nodes.
@@ -41,23 +46,36 @@ class DemoCluster(LocalCluster):
             CommandFailed: A port derived from `base_port` is in use.
             ClusterFailed: No free ports were found.
         """
-        self._port_reservation: socket.socket | None = None
-        if base_port is None:
-            self.layout, self._port_reservation = free_layout()
-        else:
-            self.layout = Layout(base_port=base_port)
-            refuse_busy_ports(
-                self.layout, "stop that process, choose another --base-port, or omit it to use free ports"
-            )
+        chosen = None if base_port is None else Layout(base_port=base_port)
+        if chosen is not None:
+            refuse_busy_ports(chosen, "stop that process, choose another --base-port, or omit it to use free ports")
+        reserved, self._port_reservation = _reserve_ports(chosen)
+        self.layout = chosen or reserved
+        self._listen_addresses = {
+            name: HostPort(HOST, reserved.base_port + PROXIED_PORT_OFFSET + index)
+            for index, name in enumerate(self.layout.names())
+        }
+        """The address at which each node listens behind the proxy on its peer port."""
         self._keep_data = keep_data
         self.directory = Path(tempfile.mkdtemp(prefix="kvstore-demo-"))
-        super().__init__(self.layout.plans(self.directory, plain_environment()), note)
+        plans = [
+            replace(plan, command=[*plan.command, "--peer-listen", str(self._listen_addresses[plan.name])])
+            for plan in self.layout.plans(self.directory, plain_environment())
+        ]
+        super().__init__(plans, note)
 
     async def __aenter__(self) -> DemoCluster:
         from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
         from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415
         from kvstore.client.async_client import AsyncClient  # noqa: PLC0415
+        from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses  # noqa: PLC0415
 
+        self.links = LinkProxies(
+            {
+                name: ProxyAddresses(HostPort(HOST, self.layout.peer_port(index)), listen)
+                for index, (name, listen) in enumerate(self._listen_addresses.items())
+            }
+        )
         self.clients = {
             name: AsyncClient(HttpStore([url], timeout_s=REQUEST_TIMEOUT_S)) for name, url in self.urls.items()
         }
@@ -73,9 +91,19 @@ class DemoCluster(LocalCluster):
             await self.nodes.close()
         finally:
             await self.stop()
-            if self._port_reservation is not None:
-                self._port_reservation.close()
+            await self.links.close()
+            self._port_reservation.close()
             if self._keep_data:
                 note(f"the nodes' data directories and logs are in {self.directory}")
             else:
                 shutil.rmtree(self.directory, ignore_errors=True)
+
+
+def _reserve_ports(chosen: Layout | None) -> tuple[Layout, socket.socket]:
+    """Reserve a range of free ports that does not overlap the ports that the user has chosen."""
+    while True:
+        layout, reservation = free_layout()
+        used = range(layout.base_port, layout.base_port + PROXIED_PORT_OFFSET + layout.nodes)
+        if chosen is None or not any(port in used for port in chosen.ports()):
+            return layout, reservation
+        reservation.close()

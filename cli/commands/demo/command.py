@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from kvstore.cli.commands.demo import fencing, steps
+from kvstore.cli.commands.demo import fencing, partition, steps
 from kvstore.cli.commands.demo.cluster import DemoCluster
 from kvstore.cli.commands.demo.narrator import DemoAborted, Narrator
 from kvstore.cli.common.admin.local_ports import base_port_option
@@ -27,8 +27,9 @@ def demo_command(options: CliOptions, *, keep: bool, base_port: int | None) -> i
     """Demonstrate kvstore on a temporary three-node cluster.
 
     In less than a minute, the demo shows the three consistency levels, a vote, a node crash, the loss of a majority,
-    recovery, replica convergence, and fencing of a paused lock holder. It checks every claim that it makes, and exits
-    with code 0 if all are confirmed and code 9 otherwise. Afterwards it stops the nodes and deletes their data.
+    recovery, replica convergence, fencing of a paused lock holder, and a site that is cut off and reconnects. It checks
+    every claim that it makes, and exits with code 0 if all are confirmed and code 9 otherwise. Afterwards it stops the
+    nodes and deletes their data.
     """
     as_json = options.output == "json"
     narrator = Narrator(sys.stderr if as_json else sys.stdout)
@@ -55,5 +56,7 @@ async def _run_steps(narrator: Narrator, keep: bool, base_port: int | None) -> N
             await steps.restart_nodes(cluster, narrator, survivor, rejected_value)
             await steps.wait_for_convergence(cluster, narrator)
             await fencing.fence_paused_holder(cluster, narrator)
+            await partition.cut_off_site(cluster, narrator)
+            await partition.reconnect_site(cluster, narrator)
     except (DemoAborted, ClusterFailed, KvstoreError, OSError) as error:
         note(f"\nkvstore demo: cannot continue: {error}")

@@ -1,4 +1,4 @@
-"""The last step of the demo, in which a lock holder is paused beyond its lease and the store rejects its late write."""
+"""The step of the demo in which a lock holder is paused beyond its lease and the store rejects its late write."""
 
 from __future__ import annotations
 

@@ -36,6 +36,14 @@ CLAIMS = {
     "taken-over": "A paused process loses its lock to the next waiter when its lease expires",
     "fenced": "When the paused process resumes, the store rejects its write",
     "kept": "The value that the new lock holder wrote is unchanged",
+    "cut-off-strong": "A site that is cut off rejects strong writes",
+    "cut-off-weak": "The cut-off site accepts a weak write, and a weak read there returns it",
+    "cut-off-eventual": "The cut-off site accepts an eventual write",
+    "majority-continues": "Strong writes continue at the other two sites",
+    "cut-off-stale": "A weak read at the cut-off site returns the last value that the site received",
+    "diverged": "During the partition, each side reads its own weak write of the same key",
+    "reconnected": "After the site reconnects, every node has the writes of both sides",
+    "superseded": "The newer of two weak writes supersedes the older one at every site",
 }
 """The guarantees that `kvstore demo` checks, by the name under which they appear in the JSON output."""
 

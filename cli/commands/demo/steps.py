@@ -1,6 +1,6 @@
 """The steps of the demo that show consistency levels, votes, node failures and recovery, in the order they run.
 
-The last step, about fencing, is in `fencing.py`.
+The later steps are in `fencing.py` and `partition.py`.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ async def start_cluster(cluster: DemoCluster, narrator: Narrator) -> None:
         "directory and HTTP port, as it would be on its own machine. Each stores a replica of every key."
     )
     started_s = narrator.elapsed_s
+    await cluster.links.start()
     await cluster.start()
     await cluster.wait_ready()
     ready_s = narrator.elapsed_s - started_s
@@ -242,7 +243,7 @@ async def lose_majority(cluster: DemoCluster, narrator: Narrator, killed_node: s
         f"The demo kills {second} too. {survivor} cannot tell whether the other two are down or only unreachable. "
         "If it accepted a strong write now, that write could conflict with one that they accept."
     )
-    rejection, rejected_value = await _write_until_rejected(cluster, survivor)
+    rejection, rejected_value = await write_until_rejected(cluster, survivor, "motto")
     narrator.record(
         "refused",
         (rejection.status, rejection.outcome) == (503, "not-applied")
@@ -261,8 +262,8 @@ async def lose_majority(cluster: DemoCluster, narrator: Narrator, killed_node: s
     return survivor, rejected_value
 
 
-async def _write_until_rejected(cluster: DemoCluster, survivor: str) -> tuple[QuorumUnavailable, str]:
-    """Send strong writes to the surviving node until one is rejected, and return the error and the rejected value.
+async def write_until_rejected(cluster: DemoCluster, node: str, key: str) -> tuple[QuorumUnavailable, str]:
+    """Send strong writes to a node without a majority until one is rejected, and return the error and that value.
 
     Until the node notices that its peers are down, a write may start and end with an unknown outcome. Such a write may
     be applied later, so every attempt uses a different value.
@@ -274,14 +275,14 @@ async def _write_until_rejected(cluster: DemoCluster, survivor: str) -> tuple[Qu
         attempts += 1
         value = f"attempt {attempts} without a majority"
         try:
-            await cluster.clients[survivor].put("motto", value, consistency="strong", timeout=NO_MAJORITY_TIMEOUT_S)
+            await cluster.clients[node].put(key, value, consistency="strong", timeout=NO_MAJORITY_TIMEOUT_S)
         except QuorumUnavailable as rejection:
             return rejection, value
         except OutcomeUnknown:
             pass
         return None
 
-    return await poll_until(attempt, f"{survivor} to reject a strong write")
+    return await poll_until(attempt, f"{node} to reject a strong write")
 
 
 async def restart_nodes(cluster: DemoCluster, narrator: Narrator, survivor: str, rejected_value: str) -> None:
@@ -320,13 +321,7 @@ async def wait_for_convergence(cluster: DemoCluster, narrator: Narrator) -> None
         f"node which versions of {len(keys)} keys the three replicas have."
     )
     started_s = narrator.elapsed_s
-
-    async def versions_if_converged() -> list[str] | None:
-        versions_by_key = [await _replica_versions(cluster, key) for key in keys]
-        is_converged = all(len(versions) == 1 and None not in versions for versions in versions_by_key)
-        return [str(versions.pop()) for versions in versions_by_key] if is_converged else None
-
-    await poll_until(versions_if_converged, "all replicas to have the same versions", RECOVERY_TIMEOUT_S)
+    await wait_for_same_versions(cluster, keys)
     reads = [await cluster.clients[name].get("note", consistency="weak") for name in cluster.names]
     values = {read.text if read is not None else None for read in reads}
     narrator.record(
@@ -335,6 +330,16 @@ async def wait_for_convergence(cluster: DemoCluster, narrator: Narrator) -> None
         f"After {narrator.elapsed_s - started_s:.1f} s, every node reports one version for each of the {len(keys)} "
         "keys. The eventual write that the surviving node accepted has reached all three replicas.",
     )
+
+
+async def wait_for_same_versions(cluster: DemoCluster, keys: list[str]) -> None:
+    """Wait until every node reports that all replicas have the same version of each key."""
+
+    async def has_converged() -> bool | None:
+        versions_by_key = [await _replica_versions(cluster, key) for key in keys]
+        return all(len(versions) == 1 and None not in versions for versions in versions_by_key) or None
+
+    await poll_until(has_converged, "all replicas to have the same versions", RECOVERY_TIMEOUT_S)
 
 
 async def _replica_versions(cluster: DemoCluster, key: str) -> set[Any]:

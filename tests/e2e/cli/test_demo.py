@@ -97,6 +97,7 @@ def test_demo_confirms_every_claim_within_a_minute_and_cleans_up(demo: Demo) -> 
     assert lines[-1].startswith(f"All {len(CLAIMS)} claims were confirmed in ")
     assert "412 fenced" in demo.stdout
     assert "needed=2, got=1" in demo.stdout
+    assert "A site is cut off" in demo.stdout
     assert demo.has_cleaned_up()
 
 

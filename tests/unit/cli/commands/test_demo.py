@@ -14,6 +14,7 @@ import kvstore.cli.commands.demo
 from kvstore.cli.commands.demo.cluster import DemoCluster
 from kvstore.cli.commands.demo.narrator import CLAIMS, DemoAborted, Narrator, poll_until
 from kvstore.cli.common.errors import CommandFailed, ExitCode
+from kvstore.tools.local.cluster import free_layout
 
 ALL_CLAIMS = list(CLAIMS)
 
@@ -114,6 +115,19 @@ async def test_poll_until_returns_the_first_result_or_times_out_with_a_descripti
     assert await poll_until(poll, "a number") == 7
     with pytest.raises(DemoAborted, match="waiting for a miracle"):
         await poll_until(never, "a miracle", timeout_s=0.0)
+
+
+async def test_nodes_keep_the_chosen_base_port_and_listen_behind_proxies_on_other_ports() -> None:
+    layout, reservation = free_layout()
+    reservation.close()
+    async with DemoCluster(False, layout.base_port) as cluster:
+        commands = [node.plan.command for node in cluster.processes.values()]
+    ports = {
+        flag: [int(command[command.index(flag) + 1].rpartition(":")[2]) for command in commands]
+        for flag in ("--http", "--peer", "--peer-listen")
+    }
+    assert ports["--http"] + ports["--peer"] == layout.ports()
+    assert len(set(ports["--peer-listen"]) - set(layout.ports())) == 3
 
 
 def test_demo_reports_a_port_in_use_and_starts_nothing() -> None:

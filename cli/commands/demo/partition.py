@@ -1,0 +1,112 @@
+"""The steps of the demo in which a network partition cuts off one site, and the sites converge after it ends."""
+
+from __future__ import annotations
+
+from kvstore.cli.commands.demo.cluster import DemoCluster
+from kvstore.cli.commands.demo.narrator import Narrator
+from kvstore.cli.commands.demo.steps import describe_receipt, wait_for_same_versions, write_until_rejected
+
+CUT_OFF_NODE = "n3"
+MAJORITY_NODE = "n1"
+OLD_PRICE, NEW_PRICE = "10", "12"
+OLDER_BANNER, NEWER_BANNER = "Spring sale", "Summer sale"
+CUT_OFF_WRITES = {"theme": "dark", "sensor": "21.5"}
+"""The keys that only the cut-off site writes, with their values."""
+
+
+async def cut_off_site(cluster: DemoCluster, narrator: Narrator) -> None:
+    """Cut the links of one node, and check each consistency level there and strong writes at the other nodes."""
+    narrator.begin_step("A site is cut off")
+    others = cluster.others(CUT_OFF_NODE)
+    local, remote = cluster.clients[CUT_OFF_NODE], cluster.clients[MAJORITY_NODE]
+    await remote.put("price", OLD_PRICE, consistency="strong")
+    await wait_for_same_versions(cluster, ["price"])
+    narrator.explain(
+        f"Think of each node as a site with its own applications. The demo cuts the network between {CUT_OFF_NODE} "
+        f"and the other two. All three keep running, and the applications at {CUT_OFF_NODE} can still reach that node."
+    )
+    cluster.links.cut([CUT_OFF_NODE], others)
+
+    rejection, _ = await write_until_rejected(cluster, CUT_OFF_NODE, "order")
+    narrator.record(
+        "cut-off-strong",
+        (rejection.status, rejection.outcome) == (503, "not-applied"),
+        f"Strong write through {CUT_OFF_NODE}: {rejection.status} {rejection.code}, outcome: {rejection.outcome}.",
+    )
+
+    written = await local.put("theme", CUT_OFF_WRITES["theme"], consistency="weak")
+    theme = await _weak_read(cluster, CUT_OFF_NODE, "theme")
+    narrator.record(
+        "cut-off-weak",
+        written.level == "weak" and theme == CUT_OFF_WRITES["theme"],
+        f"Weak write through {CUT_OFF_NODE}: {describe_receipt(written.receipt)}. A weak read there returns {theme!r}.",
+    )
+
+    written = await local.put("sensor", CUT_OFF_WRITES["sensor"], consistency="eventual")
+    narrator.record(
+        "cut-off-eventual",
+        written.level == "eventual" and written.acks == 1,
+        f"Eventual write through {CUT_OFF_NODE}: {describe_receipt(written.receipt)}.",
+    )
+
+    await local.put("banner", OLDER_BANNER, consistency="weak")
+    written = await remote.put("price", NEW_PRICE, consistency="strong")
+    narrator.record(
+        "majority-continues",
+        written.level == "strong" and written.acks == len(others),
+        f"A strong write through {MAJORITY_NODE} changes the price from {OLD_PRICE} to {NEW_PRICE}: "
+        f"{describe_receipt(written.receipt)}.",
+    )
+    price = await _weak_read(cluster, CUT_OFF_NODE, "price")
+    narrator.record(
+        "cut-off-stale", price == OLD_PRICE, f"A weak read through {CUT_OFF_NODE} still returns the price {price}."
+    )
+
+    await remote.put("banner", NEWER_BANNER, consistency="weak")
+    banners = {name: await _weak_read(cluster, name, "banner") for name in (CUT_OFF_NODE, MAJORITY_NODE)}
+    narrator.record(
+        "diverged",
+        banners == {CUT_OFF_NODE: OLDER_BANNER, MAJORITY_NODE: NEWER_BANNER},
+        f"Both sides accept a weak write of the same key, first {CUT_OFF_NODE} and then {MAJORITY_NODE}. "
+        f"{CUT_OFF_NODE} now reads {banners[CUT_OFF_NODE]!r}, and {MAJORITY_NODE} reads {banners[MAJORITY_NODE]!r}.",
+    )
+
+
+async def reconnect_site(cluster: DemoCluster, narrator: Narrator) -> None:
+    """Restore the links, and check that every node ends with the newest write of each key."""
+    narrator.begin_step("The site reconnects")
+    narrator.explain(
+        "The demo restores the network, and the nodes exchange the writes that they missed. Of two weak writes to "
+        "one key, the one with the later timestamp wins."
+    )
+    started_s = narrator.elapsed_s
+    cluster.links.heal()
+    expected = {**CUT_OFF_WRITES, "price": NEW_PRICE}
+    await wait_for_same_versions(cluster, [*expected, "banner"])
+    values = {key: await _values_on_all_nodes(cluster, key) for key in expected}
+    narrator.record(
+        "reconnected",
+        values == {key: {value} for key, value in expected.items()},
+        f"After {narrator.elapsed_s - started_s:.1f} s, the replicas agree. Weak reads through all nodes return "
+        f"{', '.join(f'{key} = {_describe_values(found)}' for key, found in values.items())}.",
+    )
+    banners = await _values_on_all_nodes(cluster, "banner")
+    narrator.record(
+        "superseded",
+        banners == {NEWER_BANNER},
+        f"Weak reads of the key that both sides wrote return {_describe_values(banners)}. {CUT_OFF_NODE} had "
+        f"acknowledged {OLDER_BANNER!r}, so use the strong level for writes that must not be lost.",
+    )
+
+
+async def _weak_read(cluster: DemoCluster, node: str, key: str) -> str | None:
+    found = await cluster.clients[node].get(key, consistency="weak")
+    return None if found is None else found.text
+
+
+async def _values_on_all_nodes(cluster: DemoCluster, key: str) -> set[str | None]:
+    return {await _weak_read(cluster, name, key) for name in cluster.names}
+
+
+def _describe_values(values: set[str | None]) -> str:
+    return " or ".join(sorted(map(repr, values)))
