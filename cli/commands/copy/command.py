@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import click
 
+from kvstore.api.addresses import HostPort, parse_address
 from kvstore.cli.common.backups.encryption_keys import encryption_key_option
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import (
     DURATION,
     KEY,
     OUTPUT_HELP,
+    ParsedType,
     combine_options,
     credentials_options,
     option,
     output_option,
 )
+
+DEFAULT_TIMEOUT_S = 60.0
+"""This is long enough for a node to restart. With --metrics there is no limit, because the lag reports an outage."""
 
 _per_side_credentials = combine_options(
     [
@@ -36,7 +43,16 @@ _per_side_credentials = combine_options(
 )
 @option("--check", "--check-only", "only_checks", is_flag=True, help="Only compare FROM and TO, and write nothing.")
 @option("--delete", is_flag=True, help="Delete the keys that exist in TO but not in FROM.")
-@option("--timeout", type=DURATION, default="1m", help="How long to keep retrying when FROM or TO stops responding.")
+@option(
+    "--metrics",
+    type=ParsedType("HOST:PORT", lambda text: parse_address(text, port_min=0)),
+    help="With --follow, serve the replication lag and other Prometheus metrics at http://HOST:PORT/metrics.",
+)
+@option(
+    "--timeout",
+    type=DURATION,
+    help="How long to keep retrying when FROM or TO stops responding. [default: 1m, and no limit with --metrics]",
+)
 @credentials_options
 @encryption_key_option
 @_per_side_credentials
@@ -52,7 +68,8 @@ def copy_command(
     follow: bool,
     only_checks: bool,
     delete: bool,
-    timeout: float,
+    metrics: HostPort | None,
+    timeout: float | None,
     **files: str | None,
 ) -> None:
     """Copy keys between files, clusters, backups and etcd.
@@ -75,6 +92,10 @@ def copy_command(
 
     if only_checks and (follow or delete):
         raise click.UsageError("--check writes nothing, so it cannot be combined with --follow or --delete")
+    if metrics and not follow:
+        raise click.UsageError("--metrics needs --follow, because only a continuous copy has a lag")
+    if timeout is None:
+        timeout = inf if metrics else DEFAULT_TIMEOUT_S
     credential_files = options.credential_files | {name: file for name, file in files.items() if file}
     with backup_errors_as_failures():
         source_location = endpoints.parse_location("FROM", source, credential_files, must_exist=True)
@@ -86,5 +107,6 @@ def copy_command(
             raise click.UsageError(endpoints.SAME_STORE_MESSAGE)
         if follow and "backup" in (source_location.kind, target_location.kind):
             raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
-        report = run.CopyJob(source_location, target_location, prefix, follow, only_checks, delete, timeout).run()
+        job = run.CopyJob(source_location, target_location, prefix, follow, only_checks, delete, timeout, metrics)
+        report = job.run()
     render.show_copy_report(report, options.output, only_checks=only_checks)

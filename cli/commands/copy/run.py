@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, closing, suppress
+import socket
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
 
 import click
 
-from kvstore.api.addresses import parse_endpoints
+from kvstore.api.addresses import HostPort, parse_endpoints
 from kvstore.api.connection_problems import CERTIFICATE, connection_problem
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
@@ -51,6 +52,7 @@ class CopyJob:
     deletes: bool
     timeout_s: float
     """How long to keep retrying when the source or the target does not respond."""
+    metrics_address: HostPort | None = None
 
     def run(self) -> CopyReport:
         """Run the copy or the comparison, and return its report.
@@ -72,6 +74,8 @@ class CopyJob:
 
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
+            # The port is bound first, so that a wrong address fails before anything is written.
+            self._listener = stack.enter_context(_listen(self.metrics_address)) if self.metrics_address else None
             source = await self._open(self.source, stack)
             if self.only_checks:
                 await check(source, await self._open(self.target, stack), self._report)
@@ -153,7 +157,9 @@ class CopyJob:
         with closing(self._open_checkpoint()) as checkpoint:
             copier = Copier(source, target, checkpoint, self._report, deletes=self.deletes)
             if self.follows and isinstance(source, StoreEndpoint):
-                await self._follow(Follower(source, copier))
+                follower = Follower(source, copier)
+                async with self._serving_metrics(follower):
+                    await self._follow(follower)
             else:
                 await copier.run()
             if not self._report.different.count and not self._report.refused:
@@ -177,6 +183,14 @@ class CopyJob:
             )
             return CopyCheckpoint()
 
+    def _serving_metrics(self, follower: Follower) -> AbstractAsyncContextManager[None]:
+        if self._listener is None:
+            return nullcontext()
+        from kvstore.tools.copy.metrics import serving_metrics  # noqa: PLC0415 - imports aiohttp, which is slow
+
+        self._report.print_line(f"serving metrics on http://{HostPort(*self._listener.getsockname()[:2])}/metrics")
+        return serving_metrics(self._listener, follower, self._report)
+
     async def _follow(self, follower: Follower) -> None:
         """Keep copying changed keys until a signal arrives.
 
@@ -190,6 +204,18 @@ class CopyJob:
             remaining = "the last changes" if follower.has_caught_up else "all remaining keys, which may take a while"
             self._report.print_line(f"finishing: copying {remaining}; press Ctrl-C again to abort")
         await running
+
+
+def _listen(address: HostPort) -> socket.socket:
+    """Return a listening socket for the metrics. Raises CommandFailed if the address cannot be bound."""
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    try:
+        return socket.create_server((address.host, address.port), family=family)
+    except OSError as error:
+        reason = str(error.strerror).partition(" (while")[0]  # create_server() appends the address.
+        raise CommandFailed(
+            f"Cannot listen on {address}: {reason}. Nothing was copied. Choose another address for --metrics."
+        ) from None
 
 
 def _command_error(error: KvstoreError, advice: str, message_prefix: str) -> CommandFailed:

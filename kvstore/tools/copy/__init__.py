@@ -1,6 +1,7 @@
 """Copies keys from any store or backup to any other, for `kvstore copy`. See docs/guides/copy.md.
 
 Start with copier.py, which compares the source with the target and writes the differences. endpoint.py and
-backup_source.py give access to a store and to a backup. follower.py keeps the target up to date for a live migration,
-and checkpoint.py records what an unfinished copy has written.
+backup_source.py give access to a store and to a backup. follower.py keeps the target up to date for a live migration
+or a standby, and lag.py and metrics.py report how far it is behind. checkpoint.py records what an unfinished copy has
+written.
 """

@@ -11,8 +11,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from math import inf
+from time import monotonic
 
 from kvstore.backends.events import EventBatch
+from kvstore.backends.local_store import LocalStore
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.errors import ReadTimedOut
 from kvstore.tools.copy.endpoint import BACKOFF, PROBE_REJECTIONS, TRANSIENT_ERRORS, StoreEndpoint, is_probe
@@ -41,6 +43,7 @@ class ChangeTracker:
         self._last_event_id = ""
         self._is_current = False
         self._failure: Exception | None = None
+        self._outage_began_s = inf
         self.has_gap = False
         """Whether the watch on the source store may have missed changed keys.
 
@@ -53,6 +56,11 @@ class ChangeTracker:
 
     async def __aexit__(self, *_: object) -> None:
         await self._tasks.cancel_all()
+
+    @property
+    def reported_until_s(self) -> float:
+        """The monotonic time up to which the source has reported its changes. It stands still during an outage."""
+        return min(monotonic(), self._outage_began_s)
 
     def take(self) -> set[str]:
         """Return the keys that have changed since the previous call. If the watch has failed, raise its error."""
@@ -117,5 +125,9 @@ class ChangeTracker:
             self._keys = set()
             self._bytes = 0
             self.has_gap = True
+        if batch.error is not None:
+            self._outage_began_s = self.reported_until_s
+        elif batch.id != self._last_event_id or isinstance(self._source.store, LocalStore):
+            self._outage_began_s = inf  # A cluster repeats the last id until it has sent all the missed events.
         self._last_event_id = batch.id
         self._is_current |= batch.is_current

@@ -78,6 +78,10 @@ class StoreEndpoint:
             if page.entries or (after := page.next) is None:
                 return {(entry.key, entry.version) for entry in page.entries}
 
+    async def ping(self) -> None:
+        """Check that the store serves strong reads, without retries. A listing needs a quorum of every partition."""
+        await self.store.page(self.prefix, None, 1, CallOptions("strong"), with_values=False)
+
     async def is_same_as(self, target: StoreEndpoint) -> bool:
         """Return True if this endpoint and `target` are the same store, even under different addresses.
 

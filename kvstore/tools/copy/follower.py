@@ -15,6 +15,7 @@ from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.tools.copy.change_tracker import ChangeTracker
 from kvstore.tools.copy.copier import CONCURRENT_BATCHES, Copier
 from kvstore.tools.copy.endpoint import StoreEndpoint
+from kvstore.tools.copy.lag import ReplicationLag
 from kvstore.tools.copy.pairs import CHUNK_BYTES, KeyPair
 
 KEYS_MIN = 2
@@ -47,6 +48,7 @@ class Follower:
         self._batch_size = KEYS_MIN
         self._finish_requested_s = inf
         self.has_caught_up = False
+        self.lag = ReplicationLag(source, copier.target)
 
     def finish(self) -> None:
         """Make run() return as soon as the target has every write that the source has acknowledged so far."""
@@ -67,7 +69,10 @@ class Follower:
     async def _follow(self) -> None:
         report = self._report
         began_s = monotonic()
+        reported_until_s = self._changes.reported_until_s
         await self._sync_keys(self._changes.take())
+        if not self._changes.has_gap and not report.refused:
+            self.lag.advance(reported_until_s)
         behind_s = monotonic() - began_s
         if not self.has_caught_up and behind_s < CAUGHT_UP_S and not self._changes.has_gap:
             self.has_caught_up = True

@@ -161,6 +161,8 @@ def test_invalid_arguments_are_rejected_and_create_no_file(
         ((old, new, "--check"), "does not exist"),
         ((old, f"{tmp_path}/./old.db"), "are the same"),
         (cluster3.endpoints[:2], "are the same"),
+        ((old, new, "--metrics=127.0.0.1:0"), "--metrics needs --follow"),
+        ((old, new, "--follow", "--metrics=9701"), "Invalid value for '--metrics'"),
         ((old, f"{tmp_path}/new.kvb", "--follow"), "--follow cannot be used with a backup"),
     ):
         result = cli("copy", *arguments)
