@@ -42,10 +42,15 @@ async def wait_for_waiters(client: AsyncClient, name: str, count: int) -> None:
 
 
 async def wait_for_routing_table(client: AsyncClient | Nodes) -> None:
-    """Wait until the client has fetched the cluster's membership, and therefore routes requests by key."""
+    """Wait until the client has fetched the cluster's membership, and therefore routes requests to their primaries.
+
+    On a busy machine a node can look far away at first, so the function lets the router refresh until none does.
+    """
     nodes = client if isinstance(client, Nodes) else (await client._open_store())._nodes  # type: ignore[attr-defined]
     router = nodes._router
     assert router is not None
-    async with asyncio.timeout(10):
-        while router._table is None:  # noqa: ASYNC110 - the router has no event to wait for
+    async with asyncio.timeout(60):
+        while router._table is None or router.nearest is not None:
             await asyncio.sleep(0.01)
+            if router.nearest is not None:
+                router.first_endpoint(None)

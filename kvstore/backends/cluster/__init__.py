@@ -7,6 +7,6 @@ request then passes through these layers:
     nodes.py      sends a request and returns its final response; admin commands use it directly
     retries/      makes the attempts of one request, and decides when a retry is safe
     pool/         tracks the state of each node, and chooses the order in which nodes are tried
-    routing/      finds the node that can serve a key without forwarding the request
+    routing/      finds a near node that can serve a key without forwarding the request
     transport/    sends one HTTP request to one node, without retries
 """

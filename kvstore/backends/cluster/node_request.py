@@ -80,6 +80,11 @@ class Request(Struct, frozen=True):
         """Return True if the request's HTTP method is GET or HEAD."""
         return self.method in READ_METHODS
 
+    @property
+    def is_weak(self) -> bool:
+        """Return True if the request's consistency level is weak or eventual, so that it needs no quorum by default."""
+        return self.query.get("consistency", "strong") != "strong"
+
 
 class AlreadyApplied(Exception):
     """Raised when a response was lost, and the error of the retry proves that the earlier attempt was applied."""

@@ -93,9 +93,15 @@ class Nodes(NodePool):
                 requests[attempts] = None
                 if len(requests) > REQUESTS_MAX and not await self._wait_for_slot(requests, attempts):
                     raise _too_many_requests_error(request, attempts)
-                return await attempts.run()
+                response = await attempts.run()
+            except KvstoreError:
+                await self.finish_measuring(attempts.deadline_s)
+                raise
             finally:
                 requests.pop(attempts, None)
+            if self.is_measuring:
+                await self.finish_measuring(attempts.deadline_s)
+            return response
         attempts = RequestAttempts(self, request, timeout_s, False)
         if request.wait_s > 0:  # A wait for a lock may last minutes, and must not block other requests.
             return await attempts.run()

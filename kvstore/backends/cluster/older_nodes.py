@@ -29,7 +29,7 @@ async def send_skipping_older_nodes(
         except KvstoreError as error:
             if not is_from_older_node(error):
                 raise
-            nodes.deprioritize(next(nodes.endpoints_in_order(None)))
+            nodes.deprioritize(nodes.first_endpoint(None, request.is_weak))
     return await nodes.send(request, timeout_s)
 
 

@@ -58,7 +58,7 @@ async def changes(
                 log.info("watch failed at %s, trying the next endpoint: %s", endpoint, error)
                 if has_begun:
                     yield EventBatch((), id=parser.id, error=ReadFailed(f"{endpoint}: {error}"))
-            nodes.deprioritize(endpoint)
+            nodes.note_unavailable(endpoint)
         temporary = (Unavailable, NoNodeReachable, ReadFailed)
         is_permanent = not any(
             isinstance(error, temporary) and "is_lasting" not in error.fields for error in errors.values()

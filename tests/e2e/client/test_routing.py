@@ -234,8 +234,8 @@ async def test_misrouted_request_is_forwarded_and_succeeds(
     """The router is patched to send every request to a node that is not the primary."""
     first = Router.first_endpoint
 
-    def wrong_endpoint(router: Router, route: Destination) -> str | None:
-        correct = first(router, route)
+    def wrong_endpoint(router: Router, route: Destination | None, is_weak: bool) -> str | None:
+        correct = first(router, route, is_weak)
         return None if correct is None else next(url for url in cluster3.endpoints if url != correct)
 
     async with routed_client(cluster3.endpoints) as client:

@@ -1,6 +1,6 @@
 """Holds a client's connections and its knowledge of each node, and decides in which order nodes are tried.
 
-Any node can serve any key. Routing only chooses the node that is tried first.
+Any node can serve any key. Routing only chooses the order in which nodes are tried.
 
 Blocking calls use a pool on any number of threads, beside an event loop. They take no lock, so a race between them may
 cause no more than an extra probe or a worse choice of node.
@@ -45,6 +45,8 @@ MISDIRECTED = 421
 """The status with which a node's peer port rejects a client. The request had no effect (RFC 9110, 15.5.20)."""
 _PREFER_ANOTHER_NODE = frozenset({503, 504, 507})
 """The HTTP statuses after which the client prefers another node, as this one may be partitioned or out of disk."""
+_LIVE_STATUSES = frozenset({200, 401})
+"""A node's responses to GET /livez without a token. It responds with 401 if its health checks need a token."""
 
 
 class NodePool:
@@ -147,7 +149,7 @@ class NodePool:
             return None
         from kvstore.backends.cluster.routing.router import Router  # noqa: PLC0415
 
-        return Router(self.endpoints, self.fetch_overview)
+        return Router(self.endpoints, self.fetch_overview, self._ping)
 
     async def close(self) -> None:
         """Close the connections. Requests in progress fail."""
@@ -183,15 +185,28 @@ class NodePool:
         waits = may_wait and request.wait_s > 0
         return self._router.route_of(request.method, request.path, request.query, request.headers, waits=waits)
 
-    def first_endpoint(self, route: Destination | None) -> str:
+    def first_endpoint(self, route: Destination | None, is_weak: bool = False) -> str:
         """Return the endpoint to try first: the one that routing chooses, or else the last one that worked."""
-        routed = self._router.first_endpoint(route) if self._router is not None and route is not None else None
+        routed = self._router.first_endpoint(route, is_weak) if self._router is not None else None
         return routed or self._preferred
 
-    def endpoints_in_order(self, route: Destination | None) -> Iterator[str]:
+    def endpoints_in_order(self, route: Destination | None, is_weak: bool = False) -> Iterator[str]:
         """Yield every endpoint once, in the order in which to try them."""
-        yield (first := self.first_endpoint(route))
-        yield from (endpoint for endpoint in self._endpoints_from(self._preferred) if endpoint != first)
+        yield (first := self.first_endpoint(route, is_weak))
+        others = [endpoint for endpoint in self._endpoints_from(self._preferred) if endpoint != first]
+        if self._router is not None and (nearest := self._router.nearest) is not None:
+            others.sort(key=nearest.rank)
+        yield from others
+
+    @property
+    def is_measuring(self) -> bool:
+        """True if a blocking call may have to call finish_measuring() before it returns."""
+        return self._router is not None and bool(self._router.round_trips.blocking_samples)
+
+    async def finish_measuring(self, deadline_s: float) -> None:
+        """Wait briefly for the round-trip times that this blocking call is measuring (see routing/round_trips.py)."""
+        if self._router is not None:
+            await self._router.round_trips.wait_for_samples(deadline_s)
 
     def _endpoints_from(self, first: str) -> tuple[str, ...]:
         """Return all endpoints in use, rotated to start at `first` if that is still one of them."""
@@ -206,18 +221,27 @@ class NodePool:
         if self._router is not None:
             self._router.note_response(response.endpoint, response.headers)
         if response.status in _PREFER_ANOTHER_NODE:
-            self.deprioritize(response.endpoint)
+            self.note_unavailable(response.endpoint)
         if self.stopping or "KV-Stopping" in response.headers:
             self._note_stopping(response)
 
     def deprioritize(self, endpoint: str) -> None:
         """If new requests currently try this endpoint first, make them try the next endpoint first instead."""
+        self._prefer_another(endpoint)
+        if self._router is not None:
+            self._router.note_failure(endpoint)
+
+    def note_unavailable(self, endpoint: str) -> None:
+        """Deprioritize a node that is slow or has failed a request, except for weak requests that would go far away."""
+        self._prefer_another(endpoint)
+        if self._router is not None:
+            self._router.note_unavailable(endpoint, is_alive=self.liveness.responded_recently(endpoint))
+
+    def _prefer_another(self, endpoint: str) -> None:
         if self._preferred == endpoint:
             self._preferred = next((other for other in self._endpoints_from(endpoint) if other != endpoint), endpoint)
         if self.follower is not None:
             self.follower.note_failure(endpoint)
-        if self._router is not None:
-            self._router.note_failure(endpoint)
 
     def may_be_draining(self, endpoint: str) -> bool:
         """Return True if the node may have closed its port for a shutdown, and still be finishing its requests.
@@ -259,6 +283,14 @@ class NodePool:
             if self.follower is not None:
                 self.follower.note_probe(endpoint, None if response is None else response.headers)
         return None
+
+    async def _ping(self, endpoint: str, timeout_s: float) -> bool:
+        """Return True if a node that is not shutting down responds to a request without an access token."""
+        try:
+            response = await self.connections.send(endpoint, "GET", LIVE, timeout_s, with_token=False)
+        except KvstoreError:
+            return False
+        return response.status in _LIVE_STATUSES and "KV-Stopping" not in response.headers
 
     async def fetch_overview(self, endpoint: str, timeout_s: float) -> bytes | None:
         """Return the body of the node's response to GET /v1/cluster, or None if the request fails."""

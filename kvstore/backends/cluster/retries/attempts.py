@@ -133,7 +133,7 @@ class RequestAttempts:
                 return None
             route = pool.route_of(request, may_wait=False)
             deadline_s = self._now_s() + self._timeout_s - ATTEMPT_S_MIN
-        endpoint = pool.first_endpoint(route)
+        endpoint = pool.first_endpoint(route, request.is_weak)
         if (
             not self._may_pipeline(endpoint)
             or endpoint in pool.stopping
@@ -181,7 +181,8 @@ class RequestAttempts:
         policy = self._policy
         while True:
             now_s = self._now_s()
-            endpoints = list(self._pool.endpoints_in_order(self._route)) if request.only is None else [request.only]
+            in_order = self._pool.endpoints_in_order(self._route, request.is_weak)
+            endpoints = list(in_order) if request.only is None else [request.only]
             ready = [endpoint for endpoint in endpoints if policy.not_before_s.get(endpoint, 0.0) <= now_s]
             if self._first_exchange is not None:
                 ready = list(dict.fromkeys((self._first_exchange.endpoint, *ready)))
@@ -228,7 +229,7 @@ class RequestAttempts:
                     if (response := finished.result()) is not None:
                         return response
                 if newest is not None and not done:
-                    self._pool.deprioritize(newest)
+                    self._pool.note_unavailable(newest)
                 newest = following
         finally:
             await waits.stop(pending)
@@ -305,7 +306,10 @@ class RequestAttempts:
     def _note_no_response(self, endpoint: str, error: KvstoreError) -> KvstoreError:
         """Record that no node responded at this endpoint, and return the error."""
         self._policy.connection_errors[endpoint] = error
-        self._pool.deprioritize(endpoint)
+        if isinstance(error, NoNodeReachable) or not self._pool.liveness.responded_recently(endpoint):
+            self._pool.deprioritize(endpoint)
+        else:  # The node responds to other requests, so this one may only have waited too long for a quorum.
+            self._pool.note_unavailable(endpoint)
         return error
 
     def _note_failure(self, endpoint: str, error: KvstoreError, response: NodeResponse | None) -> None:

@@ -4,5 +4,6 @@ Routing is only an optimization. Any node can serve any key, so a wrong choice c
 never affects correctness.
 
 Start with route.py, which finds the key of a request. table.py maps a key to an endpoint, and router.py keeps that
-table up to date in the background.
+table up to date in the background. If round_trips.py finds that some endpoints are far away, nearest.py chooses among
+the near ones instead.
 """

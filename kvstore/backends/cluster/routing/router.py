@@ -8,8 +8,9 @@
   as a load balancer does, is removed permanently.
 - A table with an old epoch stays in use until the next refresh. A membership change raises the epoch five times, and
   most of those steps do not change any key's primary.
+- Each refresh also measures the round-trip times. While some endpoint is far, nearest.py makes the choice.
 
-Routing decides only which endpoint is tried first. It changes neither the request nor the order of the other endpoints.
+Routing decides only the order in which endpoints are tried. It never changes the request.
 """
 
 from __future__ import annotations
@@ -17,18 +18,25 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
+from itertools import compress
+from typing import TypeVar
 
 import msgspec
 
+from kvstore.backends.cluster.routing.nearest import NearestEndpoints
+from kvstore.backends.cluster.routing.round_trips import RoundTrips
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview
 from kvstore.backends.scheduling import waits
 
+T = TypeVar("T")
+
 LEARN_AFTER = 10
-"""The routing table is first loaded after this many routable requests.
+"""The routing table is first loaded after this many requests.
 
 Loading the table costs as much as a few requests, and opens connections to all nodes.
 """
@@ -47,9 +55,13 @@ REFRESH_TIMEOUT_S = 1.0
 """A node that does not return its cluster overview within this time is left out of the routing table."""
 REFRESH_JITTER = 0.25
 """Refresh delays vary randomly by this fraction, so that many clients do not all refresh at the same moment."""
+EXTRA_SAMPLES = 2
+"""How many more times a refresh measures an endpoint whose round-trip time is in doubt."""
 
 FetchOverview = Callable[[str, float], Awaitable[bytes | None]]
 """A function that takes an endpoint and a timeout, and returns the body of GET /v1/cluster, or None on any failure."""
+Ping = Callable[[str, float], Awaitable[bool]]
+"""A function that takes an endpoint and a timeout, and returns True if a running node responds to GET /livez there."""
 
 
 class Router:
@@ -62,7 +74,7 @@ class Router:
     route_of = staticmethod(route_of)
 
     def __init__(
-        self, endpoints: Sequence[str], fetch_overview: FetchOverview, source: random.Random | None = None
+        self, endpoints: Sequence[str], fetch_overview: FetchOverview, ping: Ping, source: random.Random | None = None
     ) -> None:
         self._endpoints = endpoints
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -72,6 +84,15 @@ class Router:
         """The endpoints that appear to be load balancers, because several different nodes have responded through them.
         """
         self._fetch_overview = fetch_overview
+        self._ping = ping
+        self.round_trips = RoundTrips()
+        self.nearest: NearestEndpoints | None = None
+        """The endpoints by distance, or None unless some are far."""
+        self._is_measured = False
+        self._weak_endpoint: str | None = None
+        """The first node that was alive but unavailable. It keeps the weak requests until the first refresh ends."""
+        self._is_complete = False
+        """Whether the last refresh put every endpoint into the table. A missing endpoint could be the nearest."""
         self._random = source or random.Random()
         self._replica_offset = self._random.randrange(1 << 16)
         self._table: RoutingTable | None = None
@@ -106,15 +127,24 @@ class Router:
         for removed in set(self._endpoints) - set(endpoints):
             self.note_failure(removed)
         self._endpoints = endpoints
+        if (nearest := self.nearest) is not None:
+            self._update_nearest(nearest.responding())
         self._mark_stale()
 
-    def first_endpoint(self, route: Destination) -> str | None:
+    def first_endpoint(self, route: Destination | None, is_weak: bool = False) -> str | None:
         """Return the endpoint to try first, or None if the choice makes no difference or there is no routing table yet.
 
-        Also start a refresh of the table if one is due.
+        `is_weak` is True for a weak or an eventual request. Also start a refresh of the table if one is due.
         """
         table = self._table
-        if table is not None and table.all_are_replicas and not route.to_primary and not self._is_stale:
+        nearest = self.nearest
+        if (
+            table is not None
+            and (route is None or (table.all_are_replicas and not route.to_primary))
+            and nearest is None
+            and self._is_complete
+            and not self._is_stale
+        ):
             return None
         now_s = self._now_s()
         if self._routed_requests < LEARN_AFTER:
@@ -123,7 +153,11 @@ class Router:
                 self._next_refresh_s = now_s
         if now_s >= self._next_refresh_s and not self._is_refreshing_on_loop():
             self._start_refresh()
-        return None if table is None else table.endpoint_for(route)
+        if nearest is not None:
+            return nearest.endpoint_for(route, is_weak)
+        if is_weak and not self._is_measured:
+            return self._weak_endpoint
+        return None if table is None or route is None else table.endpoint_for(route)
 
     # -- results of requests ----------------------------------------------------------------------------------------
 
@@ -146,7 +180,27 @@ class Router:
         self.note_failure(endpoint)
 
     def note_failure(self, endpoint: str) -> None:
-        """Remove a failed or misidentified endpoint from the routing table until the next refresh."""
+        """Make all requests avoid a silent, stopping or misidentified endpoint until the next refresh."""
+        if endpoint == self._weak_endpoint:
+            self._weak_endpoint = None
+        if (nearest := self.nearest) is not None and endpoint not in nearest.silent:
+            nearest.silent.add(endpoint)
+            self._mark_stale()
+        self._remove_from_table(endpoint)
+
+    def note_unavailable(self, endpoint: str, *, is_alive: bool) -> None:
+        """Avoid a slow or unavailable endpoint until the next refresh, but keep weak requests away from far endpoints.
+
+        `is_alive` is True if the node has just responded to some request.
+        """
+        if is_alive and self._weak_endpoint is None:
+            self._weak_endpoint = endpoint
+        if (nearest := self.nearest) is not None and endpoint not in nearest.unavailable:
+            nearest.unavailable.add(endpoint)
+            self._mark_stale()
+        self._remove_from_table(endpoint)
+
+    def _remove_from_table(self, endpoint: str) -> None:
         if (table := self._table) is not None and endpoint in table.signatures:
             self._table = table.without(endpoint)
             self._mark_stale()
@@ -176,26 +230,63 @@ class Router:
         return self._refresh_task is not None and not self._refresh_task.done()
 
     async def _refresh(self) -> None:
-        endpoints = self._endpoints
-        overviews = await waits.gather(map(self._load_overview, endpoints))
-        self._update_table(
-            {endpoint: overview for endpoint, overview in zip(endpoints, overviews, strict=True) if overview}
-        )
-
-    async def _load_overview(self, endpoint: str) -> RoutingOverview | None:
-        body = None if endpoint in self._load_balancers else await self._fetch_overview(endpoint, REFRESH_TIMEOUT_S)
-        if body is None:
-            return None
-        try:
-            return decode_overview(body)
-        except msgspec.MsgspecError:  # The server is not a node, or runs an incompatible release.
-            return None
-
-    def _update_table(self, overviews: Mapping[str, RoutingOverview]) -> None:
+        endpoints = [endpoint for endpoint in self._endpoints if endpoint not in self._load_balancers]
+        round_trips = self.round_trips
+        round_trips.begin_refresh(endpoints)
+        far_before = round_trips.far()
+        bodies = await waits.gather(self._sample(self._fetch_overview, endpoint) for endpoint in endpoints)
+        overviews = self._member_overviews(dict(zip(endpoints, bodies, strict=True)))
+        # A node that is cut off may be unable to check the access token for an overview, but a ping needs no token.
+        known = round_trips.times_s() if self.nearest is not None else ()
+        to_ping = {
+            endpoint
+            for endpoint, body in zip(endpoints, bodies, strict=True)
+            if body is None and endpoint not in far_before and (endpoint in known or not overviews)
+        }
+        responding = set(overviews)
+        for _ in range(EXTRA_SAMPLES):
+            pinged = list(to_ping | round_trips.doubtful())
+            responding.update(compress(pinged, await waits.gather(self._sample(self._ping, each) for each in pinged)))
+            to_ping = set()
         self._table = RoutingTable.from_overviews(overviews, self._replica_offset)
-        if self._is_stale:
+        self._update_nearest(responding)
+        self._is_measured = True
+        self._schedule_refresh(is_confirmed=round_trips.far() <= far_before)
+
+    async def _sample(self, request: Callable[[str, float], Awaitable[T]], endpoint: str) -> T:
+        return await self.round_trips.sample(endpoint, partial(request, endpoint, REFRESH_TIMEOUT_S))
+
+    def _member_overviews(self, bodies: Mapping[str, bytes | None]) -> dict[str, RoutingOverview]:
+        """Decode the responses of the cluster's members, and discard the round-trip times of any other servers."""
+        overviews: dict[str, RoutingOverview] = {}
+        for endpoint, body in bodies.items():
+            if body is None:
+                continue
+            with suppress(msgspec.MsgspecError):  # The server is not a node, or runs an incompatible release.
+                overview = decode_overview(body)
+                first = next(iter(overviews.values()), overview)
+                if overview.is_from_member and overview.cluster_id == first.cluster_id:
+                    overviews[endpoint] = overview
+                    continue
+            self.round_trips.forget(endpoint)
+        return overviews
+
+    def _update_nearest(self, responding: Collection[str]) -> None:
+        """Route by distance if an endpoint is far, or if only one has ever responded, as at a site that is cut off."""
+        endpoints = set(self._endpoints) - self._load_balancers
+        times_s = {endpoint: time_s for endpoint, time_s in self.round_trips.times_s().items() if endpoint in endpoints}
+        if self.round_trips.far() & endpoints or len(times_s) == 1 < len(self._endpoints) == len(endpoints):
+            incumbent = None if (previous := self.nearest) is None else previous.order[0]
+            self.nearest = NearestEndpoints(times_s, responding, self._table, incumbent)
+        else:
+            self.nearest = None
+
+    def _schedule_refresh(self, *, is_confirmed: bool) -> None:
+        """Set the time of the next refresh. It follows soon if an endpoint has looked far for the first time."""
+        self._is_complete = self._table is not None and len(self._table.signatures) == len(self._endpoints)
+        if self._is_stale or not is_confirmed:
             self._pause_s = REFRESH_RETRY_S
-        elif self._table is not None and len(self._table.signatures) == len(self._endpoints):
+        elif self._is_complete:
             self._pause_s = REFRESH_INTERVAL_S
         self._next_refresh_s = self._jittered_deadline_s(self._pause_s)
         self._pause_s = min(2 * self._pause_s, REFRESH_INTERVAL_S)

@@ -89,6 +89,7 @@ class RoutingTable:
         self.all_are_replicas = overview.n >= len(self._zones)
         """Whether every node stores every key."""
         self._chosen: dict[tuple[int, bool], str | None] = {}
+        self._replicas: dict[tuple[int, bool], tuple[str, ...]] = {}
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
         }
@@ -135,6 +136,18 @@ class RoutingTable:
             self._chosen[choice] = self._choose(*choice)
         return self._chosen[choice]
 
+    def replica_endpoints(self, route: Destination) -> tuple[str, ...]:
+        """Return the known endpoints of the key's replicas, healthy or not, in the order of preference."""
+        choice = (partition_of(route.key, self._overview.partitions), route.to_primary)
+        if choice not in self._replicas:
+            names = self._replica_names(*choice)
+            self._replicas[choice] = tuple(self._endpoints[name] for name in names if name in self._endpoints)
+        return self._replicas[choice]
+
+    def healthy_endpoints(self) -> set[str]:
+        """Return the endpoints of the nodes that most nodes consider healthy."""
+        return {endpoint for name, endpoint in self._endpoints.items() if name in self._healthy}
+
     def without(self, endpoint: str) -> RoutingTable:
         """Return a copy of this table that never chooses the given endpoint."""
         remaining = {name: other for name, other in self._endpoints.items() if other != endpoint}
@@ -142,6 +155,12 @@ class RoutingTable:
 
     def _choose(self, partition: int, to_primary: bool) -> str | None:
         """Choose the endpoint for a partition. As in the cluster, the primary is the first healthy replica."""
+        names = self._replica_names(partition, to_primary)
+        return next(
+            (self._endpoints[name] for name in names if name in self._healthy and name in self._endpoints), None
+        )
+
+    def _replica_names(self, partition: int, to_primary: bool) -> tuple[str, ...]:
         if placement := self._overview.placement:
             names = tuple(self._names[node_id] for node_id in placement[partition] if node_id in self._names)
         else:
@@ -149,6 +168,4 @@ class RoutingTable:
         if names and not to_primary:
             start = self._replica_offset % len(names)
             names = names[start:] + names[:start]
-        return next(
-            (self._endpoints[name] for name in names if name in self._healthy and name in self._endpoints), None
-        )
+        return names

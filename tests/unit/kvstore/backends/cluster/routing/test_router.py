@@ -33,17 +33,31 @@ class FakeCluster:
         self.queried: list[str] = []
         self.overrides: dict[str, bytes] = {}
         """Responses that replace the correct overview, by node name."""
-        self.router = Router([f"http://{name}" for name in names], self._fetch_overview, Random(1))
+        self.delays_s: dict[str, list[float]] = {}
+        """The durations of each node's next responses. The last one repeats."""
+        self.without_overview: set[str] = set()
+        self.pinged: list[str] = []
+        self.router = Router([f"http://{name}" for name in names], self._fetch_overview, self._ping, Random(1))
         self.router.open(asyncio.get_running_loop())
 
     async def _fetch_overview(self, endpoint: str, timeout_s: float) -> bytes | None:
         name = endpoint.removeprefix("http://")
         self.queried.append(name)
-        if name in self.down:
-            await asyncio.sleep(timeout_s)
+        if not await self._responds(name, timeout_s) or name in self.without_overview:
             return None
         healthy = frozenset(member.node_id for member in self.topology.members if member.name not in self.down)
         return self.overrides.get(name, msgspec.json.encode(overview(self.topology, name, healthy)))
+
+    async def _ping(self, endpoint: str, timeout_s: float) -> bool:
+        self.pinged.append(name := endpoint.removeprefix("http://"))
+        return await self._responds(name, timeout_s)
+
+    async def _responds(self, name: str, timeout_s: float) -> bool:
+        if name in self.down:
+            await asyncio.sleep(timeout_s)
+        elif delays_s := self.delays_s.get(name):
+            await asyncio.sleep(delays_s.pop(0) if len(delays_s) > 1 else delays_s[0])
+        return name not in self.down
 
     def route(self, key: bytes, to_primary: bool = True) -> str | None:
         """Return the name of the node that the router tries first, or None if the router has no preference."""
