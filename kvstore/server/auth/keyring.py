@@ -14,16 +14,16 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import structlog
 
 from kvstore.api.text_files import read_token
 from kvstore.cluster.runtime.tasks import set_result_once
-from kvstore.server.auth import saved_tokens, tokens
+from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import ALL_PERMISSIONS, PermissionSet
-from kvstore.server.auth.saved_tokens import SavedTokens
-from kvstore.server.auth.tokens import TableVersion, TokenRecord
+from kvstore.server.auth.saved_tokens import SavedTokens, TokenSaver
+from kvstore.server.auth.tokens import TableVersion, TokenRecord, TokenStore
 
 VALID_FOR_S = 4.0
 """How long a node trusts its cached table of access tokens, counted from when it started to read the table. A revoked
@@ -60,26 +60,6 @@ ROOT = Caller(tokens.ROOT, ALL_PERMISSIONS)
 """The identity given to a request that carries the node's root token, from --root-token-file."""
 
 
-class TokenStore(Protocol):
-    """Gives a node the cluster's token table, and a place in its own data directory for a copy."""
-
-    @property
-    def cluster_id(self) -> str:
-        """The id of the cluster that this node belongs to."""
-
-    async def read_strongly(self, timeout_s: float) -> TableVersion | None:
-        """Return the current table, or None if no majority replied."""
-
-    async def read_weakly(self, timeout_s: float) -> TableVersion | None:
-        """Return the table of the nearest replica, which may be outdated or uncommitted, or None if none replied."""
-
-    def load(self) -> bytes:
-        """Return the bytes that were last saved, or empty bytes."""
-
-    def save(self, encoded: bytes) -> None:
-        """Queue the bytes for the node's next commit."""
-
-
 class Keyring:
     """Looks up access tokens in this node's cached token table, and keeps that table and the root token up to date."""
 
@@ -87,6 +67,7 @@ class Keyring:
         """Create the cache of access tokens, and read the root token from `root_file`."""
         self._root_file = root_file
         self._store = store
+        self._saver = TokenSaver(store)
         self._wall_ms = wall_ms
         self._loop = asyncio.get_running_loop()
         self._root_digest = b""
@@ -99,13 +80,11 @@ class Keyring:
         """The version of the newest table that has been checked for revocations."""
         self._read_s = self._loop.time()
         self._read_ms = 0
+        """When the last successful strong read started, in this run or the previous one, or 0 if there was none."""
         self._is_failing = False
         self._offline_tokens: list[TokenRecord] = []
         self._revoked: set[bytes] = set()
         """The digests of the tokens whose revocation only a weak read has shown."""
-        self._saved: SavedTokens | None = None
-        self._saved_s = float("-inf")
-        self._has_stored_copy = bool(store.load())
         self._rows: list[TokenRecord] = []
         self._by_digest: dict[bytes, Caller] = {}
         self.callers_by_header: dict[str, Caller] = {}
@@ -161,10 +140,9 @@ class Keyring:
     async def load(self) -> None:
         """Load the offline tokens that the node saved in its previous run. Call this before it serves requests."""
         now_ms = self._wall_ms()
-        saved = saved_tokens.decode(self._store.load(), self._store.cluster_id, now_ms)
+        saved = self._saver.load(now_ms)
         if saved is None:
             return
-        self._saved = saved
         self._version = self._checked_version = saved.version
         self._read_ms = saved.read_ms
         self._read_s = self._loop.time() - saved.age_at(now_ms) / 1000
@@ -197,15 +175,10 @@ class Keyring:
         succeeded = await self._read_table()
         if not succeeded and self._offline_tokens:
             await self._apply_revocations()
-        is_first_failure = not succeeded and not self._is_failing
+        if self._read_ms:  # Otherwise the node knows nothing that could replace the saved tokens.
+            is_first_failure = not succeeded and not self._is_failing
+            self._saver.save_if_due(self._state_to_save(), self._loop.time(), is_urgent=is_first_failure)
         self._is_failing = not succeeded
-        if self._offline_tokens:
-            if is_first_failure or self._is_save_due():
-                self._save()
-        elif self._has_stored_copy and (succeeded or self._saved is not None):
-            self._store.save(b"")
-            self._saved = None
-            self._has_stored_copy = False
         return succeeded
 
     async def _read_table(self) -> bool:
@@ -246,31 +219,11 @@ class Keyring:
         self.callers_by_header.clear()
         self.generation += 1
 
-    def _is_save_due(self) -> bool:
-        """Return True if the offline tokens have changed, or their saved age is out of date.
-
-        A node without a majority keeps saving until every offline time is over, so that a restart with a wall clock
-        that was set back cannot return the time that has passed.
-        """
-        saved = self._saved
-        if saved is None or saved.tokens != self._offline_tokens:
-            return True
-        if self._loop.time() < self._saved_s + saved_tokens.save_interval_s(saved.tokens):
-            return False
-        return saved.read_ms != self._read_ms or any(saved.age_ms < (token.offline_ms or 0) for token in saved.tokens)
-
-    def _save(self) -> None:
-        self._saved = SavedTokens(
-            self._store.cluster_id,
-            self._version,
-            self._offline_tokens,
-            self._read_ms,
-            self._wall_ms(),
-            self._monotonic_age_ms(),
+    def _state_to_save(self) -> SavedTokens:
+        age_ms = self._monotonic_age_ms()
+        return SavedTokens(
+            self._store.cluster_id, self._version, self._offline_tokens, self._read_ms, self._wall_ms(), age_ms
         )
-        self._saved_s = self._loop.time()
-        self._has_stored_copy = True
-        self._store.save(self._saved.encode())
 
     def _read_root(self) -> None:
         try:

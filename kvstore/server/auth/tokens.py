@@ -10,7 +10,7 @@ import re
 import secrets
 from collections.abc import Callable
 from hashlib import sha256
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -52,6 +52,26 @@ class TableVersion(NamedTuple):
 
     version: int
     table: bytes | None
+
+
+class TokenStore(Protocol):
+    """Gives a node the cluster's token table, and a place in its own data directory for a copy."""
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster that this node belongs to."""
+
+    async def read_strongly(self, timeout_s: float) -> TableVersion | None:
+        """Return the current table, or None if no majority replied."""
+
+    async def read_weakly(self, timeout_s: float) -> TableVersion | None:
+        """Return the table of the nearest replica, which may be outdated or uncommitted, or None if none replied."""
+
+    def load(self) -> bytes:
+        """Return the bytes that were last saved, or empty bytes."""
+
+    def save(self, encoded: bytes) -> None:
+        """Queue the bytes for the node's next commit."""
 
 
 def new_secret() -> str:

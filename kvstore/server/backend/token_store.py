@@ -16,7 +16,7 @@ OFFLINE_TOKENS = "offline_tokens"
 
 
 class NodeTokenStore:
-    """Implements the TokenStore protocol of auth/keyring.py."""
+    """Implements the TokenStore protocol of auth/tokens.py."""
 
     def __init__(self, state: MembershipState, cluster: ClusterNode) -> None:
         self._state = state
