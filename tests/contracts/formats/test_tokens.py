@@ -1,13 +1,29 @@
-"""A pinned table of access tokens, written by the first version that supported tokens."""
+"""Pinned samples of the token table, and of the offline tokens that a node saves in its metadata."""
 
 from __future__ import annotations
 
+import msgspec
+
+from kvstore.server.auth.saved_tokens import SavedTokens
 from kvstore.server.auth.tokens import decode, digest_of
+from kvstore.server.backend.token_store import OFFLINE_TOKENS
 
 TABLE = bytes.fromhex(
     "9186a46e616d65a473686f70a6646967657374c420cc8f8a9cb1be2c764baf7060738aa328879b6d7c025b193d29c2346c1183c767a66772"
     "616e74739292a472656164a46170702f92a561646d696ea0aa637265617465645f6d73cf000001a2a126bc00aa637265617465645f6279a4"
     "726f6f74aa657870697265735f6d73cf000001a2dcc18600"
+)
+"""A table that the first version with tokens wrote."""
+OFFLINE_TABLE = bytes.fromhex(
+    "9187a46e616d65a474696c6ca6646967657374c420cc8f8a9cb1be2c764baf7060738aa328879b6d7c025b193d29c2346c1183c767a66772"
+    "616e74739192a472656164a46170702faa637265617465645f6d73cf000001a0c4506c00aa637265617465645f6279a4726f6f74aa657870"
+    "697265735f6d73c0aa6f66666c696e655f6d73ce05265c00"
+)
+SAVED_TOKENS = bytes.fromhex(
+    "86aa636c75737465725f6964a26331a776657273696f6e07a6746f6b656e739187a46e616d65a474696c6ca6646967657374c420cc8f8a9c"
+    "b1be2c764baf7060738aa328879b6d7c025b193d29c2346c1183c767a66772616e74739192a472656164a46170702faa637265617465645f"
+    "6d73cf000001a0c4506c00aa637265617465645f6279a4726f6f74aa657870697265735f6d73c0aa6f66666c696e655f6d73ce05265c00a7"
+    "726561645f6d73cf000001a0c4506fe8a873617665645f6d73cf000001a0c45077b8a66167655f6d73cd07d0"
 )
 
 
@@ -15,3 +31,14 @@ def test_pinned_token_table_is_decoded() -> None:
     (token,) = decode(TABLE)
     assert (token.name, token.digest, token.created_by) == ("shop", digest_of("kvs_" + "0" * 64), "root")
     assert (list(map(str, token.grants)), token.expires_ms) == (["read:app/", "admin:"], 1_799_000_000_000)
+    assert token.offline_ms is None
+
+
+def test_pinned_table_with_an_offline_token_is_decoded() -> None:
+    (token,) = decode(OFFLINE_TABLE)
+    assert (token.name, token.offline_ms) == ("till", 86_400_000)
+
+
+def test_pinned_saved_tokens_are_decoded() -> None:
+    expected = SavedTokens("c1", 7, decode(OFFLINE_TABLE), 1_790_000_001_000, 1_790_000_003_000, 2_000)
+    assert (OFFLINE_TOKENS, msgspec.msgpack.decode(SAVED_TOKENS, type=SavedTokens)) == ("offline_tokens", expected)

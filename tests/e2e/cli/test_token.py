@@ -55,6 +55,13 @@ def test_token_is_created_used_listed_and_revoked(cli: Cli, tmp_path: Path) -> N
     assert (rejected.code, "KVSTORE_TOKEN" in rejected.err) == (ExitCode.NOT_ALLOWED, True)
 
 
+def test_offline_time_is_shown_by_list_and_whoami(cli: Cli) -> None:
+    token = cli("token", "create", "till", "--offline=36h").out.decode().strip()
+    assert cli("token", "whoami", KVSTORE_TOKEN=token).json()["offline"] == "36h"
+    assert b"36h" in cli("token", "list", "-o", "table").out
+    assert cli("token", "create", "endless", "--offline=never").code == ExitCode.USAGE
+
+
 def test_revoke_rejects_a_token_in_place_of_its_name(cli: Cli) -> None:
     token = cli("token", "create", "lasting", "--expires=never", "--out=-").out.decode().strip()
     identity = {"name": "lasting", "allow": [], "expires_at": None, "offline": None}

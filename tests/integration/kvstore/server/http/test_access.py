@@ -117,6 +117,20 @@ async def test_every_route_requires_its_documented_permission(
             assert token not in rejected or not secured_node.backend.requests
 
 
+async def test_only_an_administrator_of_all_keys_grants_a_longer_offline_time_than_its_own(
+    secured_node: HttpNode,
+) -> None:
+    async def status(creator: str, offline: str) -> int:
+        body = {"name": new_secret()[-8:], "allow": ["read:app/"], "offline": offline}
+        return (await secured_node.request("POST", "/v1/tokens", json=body, headers=bearer(creator))).status
+
+    limited = await create_token(secured_node, "admin:app/", offline="1h")
+    assert [await status(limited, offline) for offline in ("60m", "61m")] == [201, 403]
+    assert await status(await create_token(secured_node, "admin:app/"), "1s") == 403
+    assert await status(await create_token(secured_node, "admin"), "30d") == 201
+    assert [await status(ROOT, offline) for offline in ("0s", "4000d", "24", "-1h")] == [400] * 4
+
+
 async def test_cached_authorization_does_not_extend_to_other_keys_methods_or_revoked_tokens(
     secured_node: HttpNode,
 ) -> None:
