@@ -108,6 +108,11 @@ def _parse_workloads(text: str) -> tuple[str, ...]:
 @option(
     "--faults", metavar="LIST", default="all", help=f"With --local, the comma-separated faults to inject: {FAULTS}."
 )
+@option(
+    "--tokens",
+    is_flag=True,
+    help="With --local, turn on access tokens, and run the workloads with a token that has the `offline` option.",
+)
 @connection_options
 @output_option("Print the result as text (table) or as JSON. The default is text, even when stdout is a pipe.")
 @click.pass_obj
@@ -137,6 +142,8 @@ def verify_command(
     """
     if (history is not None) + local + (options.address_source is ParameterSource.COMMANDLINE) > 1:
         raise click.UsageError("Conflicting options: use only one of --history, --endpoints and --local.")
+    if run_options["tokens"] and not local:
+        raise click.UsageError("--tokens needs --local. To send a token to running nodes, use --token-file.")
     if history is not None:
         return _verify_history(history, history_format, timeline, time_limit, options.output)
     if not local and options.address_source is ParameterSource.DEFAULT:

@@ -66,7 +66,9 @@ class RunPlan:
     faults: Sequence[str] = ()
     """The names of the faults to inject into the local cluster; see `KINDS` in faults/schedule.py."""
     credentials: Credentials = NO_CREDENTIALS
-    """The credentials for an existing cluster or engine. A local cluster needs none."""
+    """The credentials for an existing cluster or engine. A run on a local cluster creates its own."""
+    tokens: bool = False
+    """If True, the local cluster requires access tokens, and the workloads use a token with the `offline` option."""
 
     @property
     def history_path(self) -> Path:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from kvstore.backends.cluster.store import HttpStore
+from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.client.async_client import AsyncClient
+from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
 from kvstore.tools.local.cluster import ClusterFailed
+from kvstore.tools.local.tokens import create_offline_token, write_root_token
 from kvstore.tools.verify.faults.cluster import FaultyCluster
 from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.nodes import DiskFullFault
@@ -73,20 +75,25 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
     disk, skip_message = await _mount_small_disk(directory, plan) if DiskFullFault.name in plan.faults else (None, "")
     if skip_message:
         progress.print_line(skip_message)
-    cluster = FaultyCluster(directory, plan.nodes, rng=random.Random(f"{plan.seed}/links"), small_disk=disk)
+    root = write_root_token(directory) if plan.tokens else NO_CREDENTIALS
+    cluster = FaultyCluster(directory, plan.nodes, rng=random.Random(f"{plan.seed}/links"), small_disk=disk, root=root)
     async with cluster.running():
         progress.print_line(f"{plan.nodes} nodes are ready after {time.monotonic() - began_s:.1f} s")
+        urls = {name: cluster.urls[name] for name in cluster.names}
+        if plan.tokens:
+            plan = replace(plan, credentials=await create_offline_token(list(urls.values()), root, plan.prefix))
+            progress.print_line("the nodes require access tokens, and the workloads use an offline token")
         faults = [kind for kind in plan.faults if not (skip_message and kind == DiskFullFault.name)]
         schedule = FaultSchedule(cluster, faults, plan.time_s, plan.seed)
         for fault in schedule.faults:
             progress.print_line(f"planned fault {fault.name} for {fault.duration_s:.1f} s: {fault.description}")
         spare_addresses = [cluster.urls[name] for name in cluster.spares if schedule.changes_members]
-        async with LoadGenerator(plan, {name: cluster.urls[name] for name in cluster.names}, spare_addresses) as load:
+        async with LoadGenerator(plan, urls, spare_addresses) as load:
             failures = await load.run(WARM_UP_S + plan.time_s, progress, schedule)
             await cluster.heal()
             try:
                 await cluster.wait_ready(cluster.members)
-                failures += await _check_liveness(cluster, plan.prefix)
+                failures += await _check_liveness(cluster, plan)
             except ClusterFailed as failed:
                 failures.append(f"the cluster did not become ready after all faults were healed: {failed}")
             if not failures:
@@ -111,12 +118,15 @@ async def _mount_small_disk(directory: Path, plan: RunPlan) -> tuple[SmallDisk |
     return disk, ""
 
 
-async def _check_liveness(cluster: FaultyCluster, prefix: str) -> list[str]:
+async def _check_liveness(cluster: FaultyCluster, plan: RunPlan) -> list[str]:
     """Send writes, a read, a vote and a lock request through every member. Return a message for each failure."""
     failures: list[str] = []
     for name in cluster.members:
-        key = f"{prefix}alive-{name}"
-        async with AsyncClient(HttpStore(cluster.urls[name], timeout_s=LIVENESS_TIMEOUT_S, idempotent=False)) as client:
+        key = f"{plan.prefix}alive-{name}"
+        store = store_for_address(
+            [cluster.urls[name]], plan.credentials, timeout_s=LIVENESS_TIMEOUT_S, idempotent=False
+        )
+        async with AsyncClient(store) as client:
             try:
                 await client.put(key, name, consistency="strong")
                 found = await client.get(key, consistency="strong")

@@ -19,11 +19,11 @@ FAULTS = "kill,pause,partition,clock"
 SEED = "20261127"
 
 
-def valid_run(directory: Path, time: str, faults: str) -> Any:
+def valid_run(directory: Path, time: str, faults: str, *flags: str) -> Any:
     """Run all workloads, assert that the history is valid and that every fault took effect, and return the report."""
     result = Cli([])(
         *("verify", "--local", "--time", time, "--faults", faults, "--seed", SEED, "--rate", "120"),
-        *("--data", str(directory), "-o", "json"),
+        *("--data", str(directory), "-o", "json", *flags),
     )
     assert result.code == ExitCode.DONE, f"{result.out.decode()}\n{result.err}"
     report = result.json()
@@ -47,6 +47,19 @@ def test_run_with_faults_is_valid_and_every_fault_takes_effect(tmp_path: Path) -
     assert {row["workload"] for row in report["done"]} == set(WORKLOADS)
     assert all(row["ok"] for row in report["done"])
     assert Path(report["history"]).stat().st_size
+
+
+@pytest.mark.extended
+def test_run_with_tokens_is_valid_under_a_partition(tmp_path: Path) -> None:
+    report = valid_run(tmp_path, "6s", "isolate", "--tokens", "--keep")
+    assert all(row["ok"] for row in report["done"])
+    assert len([*tmp_path.glob("*/nodes/root.token")]) == 1
+
+
+def test_tokens_flag_needs_a_local_cluster(tmp_path: Path) -> None:
+    result = Cli([])("verify", "--endpoints", f"file:{tmp_path}/store.db", "--tokens")
+    assert result.code == ExitCode.USAGE
+    assert "--tokens needs --local" in result.err
 
 
 def test_terminated_run_leaves_no_process(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import orjson
 from kvstore.api.addresses import HostPort
 from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.errors import KvstoreError
 from kvstore.tools.local.cluster import (
     HOST,
@@ -45,10 +46,19 @@ TEST_CLOCK = "KVSTORE_TEST_CLOCK"
 class FaultyCluster(LocalCluster):
     """A local cluster into which faults can be injected. It stops all its processes on exit but keeps its files."""
 
-    def __init__(self, directory: Path, nodes: int, *, rng: random.Random, small_disk: SmallDisk | None = None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        nodes: int,
+        *,
+        rng: random.Random,
+        small_disk: SmallDisk | None = None,
+        root: Credentials = NO_CREDENTIALS,
+    ) -> None:
         """Reserve ports and prepare the nodes without starting them. Raise ClusterFailed if no ports are free.
 
         `rng` drives the random link faults. `small_disk`, if given, is the data directory of the last permanent node.
+        If `root` has a token file, the nodes require access tokens and use that file as their root token.
         """
         layout, self._claim = free_layout(nodes + SPARE_NODES)
         layout = replace(layout, joiners=SPARE_NODES)
@@ -68,8 +78,9 @@ class FaultyCluster(LocalCluster):
             for index, name in enumerate(layout.names())
         }
         self.links = LinkProxies(addresses, rng)
-        super().__init__(self._instrument(plan, addresses) for plan in layout.plans(directory, plain_environment()))
-        self._http = Nodes(list(self.urls.values()), retry=False)
+        environment = plain_environment() | ({"KVSTORE_ROOT_TOKEN_FILE": root.token_file} if root.token_file else {})
+        super().__init__(self._instrument(plan, addresses) for plan in layout.plans(directory, environment))
+        self._http = Nodes(list(self.urls.values()), root, retry=False)
 
     @property
     def names(self) -> list[str]:
