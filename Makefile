@@ -10,7 +10,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 
 .PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
-  bench-queue bench-interference bench-dead bench-consul overload loadtest convergence campaign clean
+  bench-queue bench-interference bench-dead bench-consul bench-sites overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -139,6 +139,13 @@ bench-dead: $(VENV)/.develops
 # Shows how fast a change wakes one of 1,000 blocking queries of the Consul gateway.
 bench-consul: $(VENV)/.develops
 	@$(BIN)/python -m loadtests.bench.consul
+
+# Compares kvstore with etcd when the members are at three sites: round trips per call, failover, and a site that is cut
+# off. RTT_MS sets the round trip time between sites, and PARTS="round-trips failover cut-off" selects parts.
+RTT_MS ?= 60
+PARTS ?=
+bench-sites: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.sites --rtt-ms $(RTT_MS) $(PARTS)
 
 # Loads a fresh cluster at two and four times its capacity, for ten seconds each. Shows how many requests succeed in
 # time, how many are rejected, and how quickly they are rejected.

@@ -23,7 +23,7 @@ import psutil
 import uvloop
 from aiohttp import web
 
-from kvstore.tools.local.cluster import HOST, ClusterFailed
+from kvstore.tools.local.cluster import HOST, ClusterFailed, LocalCluster
 from loadtests.bench.load_generator import Addresses
 from loadtests.fresh_cluster import fresh_cluster, start_process
 
@@ -91,9 +91,21 @@ class MeasuredSystem:
         del self.addresses[index]
 
 
+def kvstore_system(cluster: LocalCluster) -> MeasuredSystem:
+    """Describe a cluster that is ready. Raise ClusterFailed if one of its nodes has exited."""
+    nodes = cluster.processes.values()
+    pids = [node.pid for node in nodes if node.pid is not None]
+    if len(pids) < len(nodes):
+        raise ClusterFailed("A node exited immediately after it became ready.")
+    return MeasuredSystem("kvstore", [(HOST, node.plan.http_port) for node in nodes], pids)
+
+
 @contextmanager
-def etcd(members: int, base_port: int) -> Iterator[MeasuredSystem]:
-    """Start an etcd cluster with default durability. The benchmark uses the JSON gateway of each member."""
+def etcd(members: int, base_port: int, listen_offset: int = ETCD_PEER_OFFSET) -> Iterator[MeasuredSystem]:
+    """Start an etcd cluster with default durability. The benchmark uses the JSON gateway of each member.
+
+    With another `listen_offset`, the members listen for their peers there, and proxies must serve the peer ports.
+    """
     addresses = [(HOST, base_port + ETCD_OFFSET + number) for number in range(members)]
     peers = [f"http://{HOST}:{base_port + ETCD_PEER_OFFSET + number}" for number in range(members)]
     shared = ["--logger", "zap", "--log-level", "error",
@@ -103,9 +115,10 @@ def etcd(members: int, base_port: int) -> Iterator[MeasuredSystem]:
         pids = []
         for number, (host, port) in enumerate(addresses):
             own = f"http://{host}:{port}"
+            listen = f"http://{host}:{base_port + listen_offset + number}"
             command = ["etcd", "--name", f"m{number}", "--data-dir", f"{directory}/m{number}",
                        "--listen-client-urls", own, "--advertise-client-urls", own,
-                       "--listen-peer-urls", peers[number], "--initial-advertise-peer-urls", peers[number]]  # fmt: skip
+                       "--listen-peer-urls", listen, "--initial-advertise-peer-urls", peers[number]]  # fmt: skip
             pids.append(_start_in(stack, [*command, *shared]))
         for address in addresses:
             _wait_until(lambda address=address: _fetch_json(address, "/health")["health"] == "true", "etcd")
@@ -134,11 +147,7 @@ def bare_route(base_port: int) -> Iterator[MeasuredSystem]:
 def start_systems(beside: str, members: int) -> Iterator[list[MeasuredSystem]]:
     """Start a fresh kvstore cluster and the system to compare it with. `beside` is "etcd", "bare" or "none"."""
     with fresh_cluster(members) as cluster, ExitStack() as stack:
-        nodes = cluster.processes.values()
-        pids = [node.pid for node in nodes if node.pid is not None]
-        if len(pids) < members:
-            raise ClusterFailed("A node exited immediately after it became ready.")
-        found = [MeasuredSystem("kvstore", [(HOST, node.plan.http_port) for node in nodes], pids)]
+        found = [kvstore_system(cluster)]
         if beside == "etcd":
             found.append(stack.enter_context(etcd(members, cluster.base_port)))
         elif beside == "bare":
