@@ -59,7 +59,10 @@ COUNTER_BOUND = 10**DIGITS_MAX
 """The smallest integer that has too many digits for the store's own increment."""
 DJANGO_SESSION_KEY = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)")
 """Matches the keys of Django's `cache` session engine, but not those of `cached_db`, which has a database behind it."""
+DJANGO_SESSION_PREFIX = "django.contrib.sessions.cache"
+"""The start of the keys of both session engines."""
 
+_MISSING = object()
 _log = logging.getLogger(__name__)
 _saved_session: ContextVar[str | None] = ContextVar("saved_session", default=None)
 """The cache key that SessionStore is saving. Django's `set()` has no argument for a conditional write."""
@@ -91,6 +94,8 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         super().__init__(params)
         options = dict(params.get("OPTIONS", {}))
         self._raise_too_large = options.pop("raise_too_large", False)
+        self._is_weak = options.get("consistency") in ("weak", "eventual")
+        """If True, calls that need not be atomic avoid conditional writes, which need a quorum."""
         self._connection = _shared_connection(location, options)
         key_prefix = quote(str(self.key_prefix), safe="", errors="surrogatepass")
         self._prefix = f"{ROOT_PREFIX}{_text_or_digest(key_prefix, KEY_PREFIX_BYTES_MAX)}/"
@@ -151,6 +156,14 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
             return False
         return True
 
+    def get_or_set(self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        """Return the value of a key. If the key does not exist, store `default`, or its result if it is callable."""
+        if not self._is_weak:
+            return super().get_or_set(key, default, timeout, version)
+        if (found := self.get(key, _MISSING, version)) is not _MISSING:
+            return found
+        return self._set_if_missing(key, default() if callable(default) else default, timeout, version)
+
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Give a key a new timeout. Return False if the key does not exist."""
         if (ttl := self.get_backend_timeout(timeout)) == 0:
@@ -160,8 +173,14 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key. Return False if the key does not exist."""
+        stored_key = self._stored_key(key, version)
+        # A weak delete of a session could lose against a concurrent save, which would undo a logout.
+        if self._is_weak and not str(key).startswith(DJANGO_SESSION_PREFIX):
+            existed = self._client.exists(stored_key)
+            self._client.delete(stored_key)  # Another replica may have the key even if this one does not.
+            return existed
         try:
-            self._client.delete(self._stored_key(key, version), if_match="*")
+            self._client.delete(stored_key, if_match="*")
         except kvstore.VersionMismatch:
             return False
         return True
@@ -230,7 +249,18 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         self._client.delete_prefix(self._prefix)
 
     # Django's other asynchronous methods call the methods above. Its versions of the following ones would send one
-    # request per key, fetch a value needlessly, or lose concurrent increments and reset the expiry time.
+    # request per key, fetch a value needlessly, need a quorum, or lose concurrent increments and reset the expiry time.
+
+    async def aget_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Do the same as `get_or_set()` without blocking the event loop."""
+        if not self._is_weak:
+            return await super().aget_or_set(key, default, timeout, version)
+        if (found := await self.aget(key, _MISSING, version)) is not _MISSING:
+            return found
+        value = default() if callable(default) else default
+        return await sync_to_async(self._set_if_missing)(key, value, timeout, version)
 
     async def ahas_key(self, key: Any, version: int | None = None) -> Any:
         """Run `has_key()` without blocking the event loop."""
@@ -257,6 +287,13 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
     @property
     def _client(self) -> kvstore.Client:
         return self._connection.client
+
+    def _set_if_missing(self, key: Any, value: Any, timeout: Any, version: int | None) -> Any:
+        """Store a value unless another caller stored one while it was computed, and return the value that counts."""
+        if (found := self.get(key, _MISSING, version)) is not _MISSING:
+            return found
+        self.set(key, value, timeout, version)
+        return value
 
     def _put(self, key: Any, stored_key: str, data: bytes, ttl: float | None) -> bool:
         """Store a value. If it is too large, delete the outdated value and return False."""
