@@ -8,25 +8,25 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable, Hashable, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
 
 from aiohttp import web
 
-from kvstore.client.async_client import AsyncClient
-from kvstore.errors import KvstoreError, QuorumUnavailable
 from kvstore.tools.consul.http import parsing, responses
-from kvstore.tools.consul.http.watches import Scope, Watches
+from kvstore.tools.consul.http.watches import POLL_S, Scope, Watches
+from kvstore.tools.consul.store.quorum import Quorum
 from kvstore.tools.consul.store.write_queue import OUTAGE_ERRORS
 from kvstore.values import Consistency
+
+T = TypeVar("T")
 
 WAIT_S_DEFAULT = 300.0
 WAIT_S_MAX = 600.0
 EMPTY_INDEX = 1
 """The index of a key that does not exist. An index of 0 would tell clients not to block."""
-QUORUM_CHECK_S = 0.3
-"""When a `stale` read has taken this long, the gateway spends as long again to check whether there is a majority."""
 
 
 @dataclass(frozen=True)
@@ -64,13 +64,10 @@ def digest_index(parts: Iterable[str]) -> int:
 
 
 class Queries:
-    def __init__(self, client: AsyncClient, watches: Watches) -> None:
-        self._client = client
+    def __init__(self, quorum: Quorum, watches: Watches) -> None:
+        self._quorum = quorum
         self._watches = watches
         self._reads: dict[Query, _SharedRead] = {}
-        self._last_strong_read = asyncio.get_running_loop().time()
-        self._is_failing = False
-        """True if the most recent strong read failed because kvstore was unavailable."""
 
     async def respond(self, request: web.Request, query: Query) -> web.Response:
         """Run a query as the parameters `index`, `wait`, `stale` and `consistent` ask."""
@@ -81,7 +78,7 @@ class Queries:
         wait_s = parsing.duration_ns("wait time", request.query.get("wait") or "0") / 1e9
         wait_s = min(wait_s, WAIT_S_MAX) if wait_s > 0 else WAIT_S_DEFAULT
         result = await self._read_when_changed(query, known_index, wait_s)
-        age_s = asyncio.get_running_loop().time() - self._last_strong_read if result.is_stale else 0
+        age_s = self._quorum.last_contact_s if result.is_stale else 0
         mode = "stale" if "stale" in request.query else "consistent" if "consistent" in request.query else "leader"
         headers = {
             "X-Consul-Index": str(result.index),
@@ -103,7 +100,8 @@ class Queries:
             changed = changed or watch.opened
             while result.index == known_index and now() < deadline and not self._watches.is_stopping:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout_at(deadline):
+                    # A weak read can miss a change that the watch has already reported, so it is repeated.
+                    async with asyncio.timeout_at(min(deadline, now() + POLL_S) if result.is_stale else deadline):
                         await changed.wait()
                 changed = watch.changed
                 result = await self._read(query)
@@ -130,37 +128,56 @@ class Queries:
                 del self._reads[query]
 
     async def _run(self, query: Query) -> Result:
+        if not query.may_be_stale:
+            return await self._read_strong(query)
+        if self._quorum.is_lost:
+            return await _read_weak(query)
+        return await self._read_strong_or_weak(query)
+
+    async def _read_strong(self, query: Query) -> Result:
         try:
-            result = await (self._read_unless_unavailable(query) if query.may_be_stale else query.read("strong"))
+            result = await query.read("strong")
         except OUTAGE_ERRORS:
-            self._is_failing = True
-            if not query.may_be_stale:
-                raise
-            return replace(await query.read("weak"), is_stale=True)
-        self._last_strong_read = asyncio.get_running_loop().time()
-        self._is_failing = False
+            self._quorum.note_loss(query.scope.key)
+            raise
+        self._quorum.note_contact()
         return result
 
-    async def _read_unless_unavailable(self, query: Query) -> Result:
-        """Run a strong read, but fail early without a majority. The client alone would retry until its timeout."""
-        reading = asyncio.ensure_future(query.read("strong"))
-        reading.add_done_callback(_ignore_error)
-        try:
-            await asyncio.wait([reading], timeout=QUORUM_CHECK_S)
-            if not reading.done():
-                try:
-                    await self._client.exists(query.scope.key or "/", timeout=QUORUM_CHECK_S)
-                except KvstoreError as error:
-                    # A timeout alone may only mean that the cluster is slow, unless an earlier read has failed too.
-                    is_outage = isinstance(error, OUTAGE_ERRORS if self._is_failing else QuorumUnavailable)
-                    if is_outage and not reading.done():
-                        raise
-            return await reading
-        finally:
-            reading.cancel()
+    async def _read_strong_or_weak(self, query: Query) -> Result:
+        """Run a strong read, and race it with a weak read as soon as the majority seems to be lost."""
+        with (
+            _running(self._read_strong(query)) as strong,
+            _running(self._quorum.wait_for_loss(query.scope.key)) as loss,
+        ):
+            tasks: list[asyncio.Future[Any]] = [strong, loss]
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            if strong.done() and not isinstance(strong.exception(), OUTAGE_ERRORS):
+                return strong.result()
+            with _running(_read_weak(query)) as weak:
+                await asyncio.wait([strong, weak], return_when=asyncio.FIRST_COMPLETED)
+                # A weak read can fail while the majority is only slow, for example if the token has no offline option.
+                if strong.done() or weak.exception() is not None:
+                    with suppress(*OUTAGE_ERRORS):
+                        return await strong
+                return await weak
 
 
-def _ignore_error(task: asyncio.Future[Result]) -> None:
+@contextmanager
+def _running(work: Awaitable[T]) -> Iterator[asyncio.Future[T]]:
+    """Run the work as a task, and cancel it at the end of the block."""
+    task = asyncio.ensure_future(work)
+    task.add_done_callback(_ignore_error)
+    try:
+        yield task
+    finally:
+        task.cancel()
+
+
+async def _read_weak(query: Query) -> Result:
+    return replace(await query.read("weak"), is_stale=True)
+
+
+def _ignore_error(task: asyncio.Future[T]) -> None:
     """Keep asyncio from logging the error of a read whose callers have left."""
     if not task.cancelled():
         task.exception()

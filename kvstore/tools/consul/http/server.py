@@ -20,6 +20,7 @@ from kvstore.tools.consul.http.session_routes import SessionRoutes
 from kvstore.tools.consul.http.watches import Watches
 from kvstore.tools.consul.settings import Settings
 from kvstore.tools.consul.store.pauses import Pauses
+from kvstore.tools.consul.store.quorum import Quorum
 from kvstore.tools.consul.store.reader import Reader
 from kvstore.tools.consul.store.sessions import Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
@@ -59,7 +60,8 @@ class Gateway:
         self._watches = Watches(client, keys, settings.waiters_max)
         self._sender = Sender()
         self._requests = 0
-        queries = Queries(client, self._watches)
+        self._quorum = Quorum(client, keys)
+        queries = Queries(self._quorum, self._watches)
         kv = KeyRoutes(Reader(client, keys, sessions, writer, pauses), writer, queries)
         session = SessionRoutes(settings, keys, sessions, self._sweeper, queries)
         self._routes: dict[str, dict[str, Handler]] = {
@@ -96,7 +98,7 @@ class Gateway:
             settings = self._settings
             await web.TCPSite(runner, settings.host, settings.port, ssl_context=settings.tls, backlog=4_096).start()
             on_listening(runner.addresses[0][1])
-            await asyncio.gather(self._sweeper.run(), self._pauses.follow())
+            await asyncio.gather(self._sweeper.run(), self._pauses.follow(), self._quorum.follow())
         finally:
             self._watches.stop()
             await runner.cleanup()

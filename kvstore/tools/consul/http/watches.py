@@ -17,7 +17,7 @@ LINGER_S = 5.0
 OUTAGE_S_MAX = 1.0
 """After this time without a connection, waiters read again, so that a lock holder learns of the outage."""
 POLL_S = 1.0
-"""How often waiters read while their watch cannot be opened."""
+"""How often waiters read while their watch cannot be opened, or while their reads are weak."""
 
 
 class Scope(NamedTuple):

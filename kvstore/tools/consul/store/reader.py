@@ -49,7 +49,8 @@ class Reader:
         self._sessions = sessions
         self._writer = writer
         self._pauses = pauses
-        self._listing_slots = asyncio.Semaphore(CONCURRENT_LISTINGS_MAX)
+        self._listing_slots = {level: asyncio.Semaphore(CONCURRENT_LISTINGS_MAX) for level in ("strong", "weak")}
+        """Weak listings have their own slots, because strong listings keep theirs until they time out in an outage."""
 
     async def get(self, key: str, consistency: Consistency) -> KeyEntry | None:
         """Return a key, or None if it does not exist. A weak read writes nothing, and may show an ended holder."""
@@ -62,7 +63,7 @@ class Reader:
     async def listing(self, prefix: str, separator: str, values: bool, consistency: Consistency) -> list[Entry | Value]:
         """Return the keys with a prefix in order. A strong listing shows the state of one moment."""
         self._keys.refuse_reserved(prefix)
-        async with self._listing_slot():
+        async with self._listing_slot(consistency):
             if consistency != "strong":
                 return [*(await self._list_once(prefix, separator, values, consistency)).values()]
             deadline = asyncio.get_running_loop().time() + RETRY_S
@@ -96,16 +97,16 @@ class Reader:
             raise GatewayError(status, message) from error
 
     @asynccontextmanager
-    async def _listing_slot(self) -> AsyncIterator[None]:
+    async def _listing_slot(self, consistency: Consistency) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(LISTING_QUEUE_S):
-                await self._listing_slots.acquire()
+                await self._listing_slots[consistency].acquire()
         except TimeoutError:
             raise GatewayError(500, "Timeout: the listing waited too long for other listings. Retry later.") from None
         try:
             yield
         finally:
-            self._listing_slots.release()
+            self._listing_slots[consistency].release()
 
     async def _batches(self, prefix: str) -> AsyncIterator[list[Entry]]:
         batch: list[Entry] = []

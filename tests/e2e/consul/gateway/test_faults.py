@@ -14,6 +14,7 @@ import kvstore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.consul_gateway import GatewayProcess
+from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_token
 from tests.support.tokens import ROOT_TOKEN
 
 DEFAULT_TIMEOUT = ("--timeout", "5s")
@@ -68,6 +69,10 @@ def test_a_lock_never_has_two_holders_while_a_node_and_gateways_are_killed(tmp_p
             gateway.close()
 
 
+def knows_leader(gateway, path):
+    return gateway.get(path).headers["X-Consul-KnownLeader"] == "true"
+
+
 def test_without_a_majority_only_stale_reads_succeed_and_say_so(tmp_path, threads):
     with (
         ClusterHarness(tmp_path, 2, replicas=2) as cluster,
@@ -75,8 +80,8 @@ def test_without_a_majority_only_stale_reads_succeed_and_say_so(tmp_path, thread
     ):
         session = gateway.new_session()
         assert gateway.put(f"kv/app/leader?acquire={session}", b"me") is True
-        healthy = gateway.get("kv/app/leader?stale")
-        assert healthy.headers["X-Consul-KnownLeader"] == "true"
+        healthy = gateway.get("kv/app/leader")
+        wait_until(lambda: knows_leader(gateway, "kv/app/leader?stale"), "a stale read is strong")
         holder_monitor = threads.submit(gateway.get, f"kv/app/leader?index={healthy.index}&wait=10m")
 
         cluster.kill("n2")
@@ -101,6 +106,26 @@ def test_without_a_majority_only_stale_reads_succeed_and_say_so(tmp_path, thread
         cluster.restart("n2")
         wait_until(lambda: gateway.send("PUT", "kv/app/leader", b"again").status == 200, "writes work again")
         assert stale_waiter.result(90).index != healthy.index
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fault", FAULTS)
+def test_stale_reads_work_with_an_offline_token_at_a_site_that_is_cut_off(tmp_path, fault):
+    paths = ["kv/app/a?stale", "kv/app/?stale&recurse", "kv/?stale&keys"]
+    with (
+        sites_with_offline_token(tmp_path) as (cluster, token),
+        GatewayProcess([cluster.url("n1")], KVSTORE_TOKEN=token) as running,
+    ):
+        with kvstore.connect(cluster.endpoints, token=token, timeout=60) as client:
+            client.put("app/a", "value", w="all")
+        expected = [(running.get(path.replace("stale", "consistent")).json(), "false") for path in paths]
+        cut_off_n1(cluster, fault)
+        with GatewayProcess([cluster.url("n1")], KVSTORE_TOKEN=token) as started_later:
+            for gateway in (running, started_later):
+                found = [(each.json(), each.headers["X-Consul-KnownLeader"]) for each in map(gateway.get, paths)]
+                assert found == expected
+        (cluster.resume if fault == "hang" else cluster.restart)("n2")
+        wait_until(lambda: knows_leader(running, paths[0]), "stale reads are strong again")
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from kvstore.tools.consul.http.watches import Scope, Watches
 from kvstore.tools.consul.store import write_queue
 from kvstore.tools.consul.store.operations import Operation
 from kvstore.tools.consul.store.pauses import Pauses
+from kvstore.tools.consul.store.quorum import Quorum
 from kvstore.tools.consul.store.reader import Reader
 from kvstore.tools.consul.store.sessions import Session, Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
@@ -168,7 +169,7 @@ async def test_queued_writes_fail_together_during_an_outage(client, monkeypatch)
 
 
 async def test_requests_share_a_read_only_if_it_starts_after_they_arrive(client):
-    queries = Queries(client, Watches(client, KEYS, 1))
+    queries = Queries(Quorum(client, KEYS), Watches(client, KEYS, 1))
     has_started, may_finish, numbers = asyncio.Event(), asyncio.Event(), itertools.count(1)
 
     async def read(_):
@@ -211,6 +212,27 @@ async def test_a_blocking_query_notices_a_write_that_happens_during_one_of_its_r
 
     request = make_mocked_request("GET", "/v1/kv/a?index=1&wait=10m")
     async with asyncio.timeout(90):
-        response = await Queries(client, watches).respond(request, Query(Scope("a", False), "json", read))
+        response = await Queries(Quorum(client, KEYS), watches).respond(request, Query(Scope("a", False), "json", read))
     watches.stop()
     assert response.headers["X-Consul-Index"] == "2"
+
+
+async def test_stale_reads_skip_the_strong_read_until_the_majority_is_back(client):
+    quorum = Quorum(client, KEYS)
+    queries = Queries(quorum, Watches(client, KEYS, 1))
+    levels = []
+
+    async def read(consistency):
+        levels.append(consistency)
+        if consistency == "strong":
+            raise kvstore.QuorumUnavailable("no majority")
+        return Result(2)
+
+    for _ in range(2):
+        await queries.respond(make_mocked_request("GET", "/v1/kv/a?stale"), Query(Scope("a", False), "json", read))
+    assert levels == ["strong", "weak", "weak"]
+    following = asyncio.ensure_future(quorum.follow())
+    async with asyncio.timeout(90):
+        while quorum.is_lost:  # noqa: ASYNC110 - the end of an outage has no event
+            await asyncio.sleep(0.01)
+    following.cancel()
