@@ -15,6 +15,7 @@ import pytest
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_token
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.headless_browser import require_chromium
 from tests.support.http_client import Client, HttpResponse, kv_path, until_ok
@@ -358,6 +359,25 @@ def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page,
     expect(page.get_by_text("The charts do not include n3,")).to_be_visible()
     cluster.heal()
     put(cluster, "console/try", b"the same everywhere")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fault", FAULTS)
+def test_keys_are_shown_with_an_offline_token_at_a_site_that_is_cut_off(
+    browser: Browser, tmp_path: Path, fault: str
+) -> None:
+    with sites_with_offline_token(tmp_path) as (cluster, token), browser.new_context() as context:
+        until_ok(lambda: call_as_root(cluster, "PUT", kv_path("greeting", w="all"), b"hello"))
+        page = context.new_page()
+        cut_off_n1(cluster, fault)
+        page.goto(cluster.url("n1", "/ui"))
+        sign_in(page, token)
+        follow(page, "Keys")
+        expect(card(page, "This list may be out of date")).to_be_visible()
+        expect(page.locator("tbody tr")).to_contain_text("hello")
+        follow(page, "greeting")
+        expect(card(page, "This key may be out of date")).to_be_visible()
+        expect(page.locator("pre")).to_have_text("hello")
 
 
 def test_placement_page_follows_a_join_on_a_cluster_without_tokens(browser: Browser, tmp_path: Path) -> None:

@@ -12,6 +12,14 @@ export const token = {
   forget: () => sessionStorage.removeItem(TOKEN_STORAGE_KEY),
 };
 
+let pageReads = new AbortController();
+
+/** Cancel the current page's reads. In an outage, they would occupy the few connections that a browser opens. */
+export function cancelReads() {
+  pageReads.abort();
+  pageReads = new AbortController();
+}
+
 /** A failed request. The status is 0 if the node did not respond. */
 export class Problem extends Error {
   constructor(status, detail) {
@@ -26,12 +34,16 @@ export function requestHeaders() {
   return token.get() ? { ...headers, Authorization: `Bearer ${token.get()}` } : headers;
 }
 
-/** Send a request and return the response. Throws Problem if there is no response or if its status is 401. */
-export async function send(method, path, query = {}, body = undefined) {
+/**
+ * Send a request and return the response. Throws Problem if there is no response or if its status is 401.
+ * Only a read may have a `cancel` signal.
+ */
+export async function send(method, path, query = {}, body = undefined, cancel = undefined) {
   const secret = token.get();
   const headers = requestHeaders();
   const url = `${location.origin}${path}?${new URLSearchParams(query)}`;
-  const options = { method, headers, body, cache: "no-store", signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) };
+  const signals = [AbortSignal.timeout(FETCH_TIMEOUT_MS), cancel, (cancel || method === "GET") && pageReads.signal];
+  const options = { method, headers, body, cache: "no-store", signal: AbortSignal.any(signals.filter(Boolean)) };
   const response = await fetch(url, options).catch(() => {
     throw new Problem(0, `Connection failed: no response from ${location.host}. Try the console on another node.`);
   });
@@ -44,11 +56,11 @@ export async function send(method, path, query = {}, body = undefined) {
 export const readProblem = (response) => response.json().catch(() => ({ detail: `HTTP ${response.status}.` }));
 
 /** Send a GET request and return the JSON body. Throws Problem if the request fails. */
-export const get = async (path, query) => readJson(await send("GET", path, query));
+export const get = async (path, query, cancel) => readJson(await send("GET", path, query, undefined, cancel));
 
 /** Send a POST request with a JSON body, and return the JSON body of the response. Throws Problem if it fails. */
-export const post = async (path, query, body) =>
-  readJson(await send("POST", path, query, new Blob([JSON.stringify(body)], { type: "application/json" })));
+export const post = async (path, query, body, cancel) =>
+  readJson(await send("POST", path, query, new Blob([JSON.stringify(body)], { type: "application/json" }), cancel));
 
 async function readJson(response) {
   if (!response.ok) throw new Problem(response.status, (await readProblem(response)).detail);

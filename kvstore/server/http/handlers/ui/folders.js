@@ -3,7 +3,7 @@
 import { get, timeout } from "./api.js";
 import { card, h, keyName, link, literal, note, p, row, table } from "./dom.js";
 import { expiry, size } from "./format.js";
-import { readKeys } from "./store.js";
+import { readKeys, readStrongOrWeak } from "./store.js";
 import { textOf } from "./value.js";
 
 const PAGE_SIZE = 50;
@@ -26,37 +26,40 @@ export function breadcrumbs(prefix) {
 /** Return a function that draws one page of a folder. It fetches a value again only if its version has changed. */
 export function folderListing(prefix, after) {
   const previews = new Map();
-  const draw = async (consistency) => {
-    const { keys, next } = await fetchPage(prefix, after, consistency);
-    await updatePreviews(previews, keys, consistency);
+  return async () => {
+    const listing = await readStrongOrWeak((consistency, cancel) => fetchPage(prefix, after, consistency, cancel));
+    const { keys, next } = listing.result;
+    const update = (consistency, cancel) => updatePreviews(previews, keys, consistency, cancel);
+    await (listing.consistency === "weak" ? update("weak") : readStrongOrWeak(update));
     const rows = keys.map((item) => itemRow(item, folderOf(prefix), previews.get(item.key)));
     return [
+      listing.consistency === "weak" && weakReadCard("list"),
       rows.length ? table(["Name", "Value", "Size", "Expires"], rows, "keys") : p(next ? "" : "No keys found."),
       row(after && link("keys", { prefix }, "First page"), next && link("keys", { prefix, after: next }, "Next page")),
     ];
   };
-  return () =>
-    draw("strong").catch(async (problem) => {
-      if (problem.status < 503) throw problem;
-      const explanation = note("A strong read failed, so the list was read with weak consistency.");
-      return [card("warn", "This list may be out of date", explanation), await draw("weak")];
-    });
 }
 
-async function fetchPage(prefix, after, consistency) {
+export function weakReadCard(subject) {
+  const explanation = note(`No quorum responded in time, so the ${subject} was read with weak consistency.`);
+  return card("warn", `This ${subject} may be out of date`, explanation);
+}
+
+async function fetchPage(prefix, after, consistency, cancel) {
   let page = { keys: [], next: after };
   // A page can be empty if all of its keys were deleted recently.
   for (let pages = 0; pages < EMPTY_PAGES_MAX && !page.keys.length && "next" in page; pages++) {
-    page = await get("/v1/kv", { prefix, after: page.next, delimiter: "/", limit: PAGE_SIZE, consistency, timeout });
+    const query = { prefix, after: page.next, delimiter: "/", limit: PAGE_SIZE, consistency, timeout };
+    page = await get("/v1/kv", query, cancel);
   }
   return page;
 }
 
-async function updatePreviews(previews, items, consistency) {
+async function updatePreviews(previews, items, consistency, cancel) {
   const listed = new Map(items.map(({ key, version }) => [key, version]));
   for (const [key, { version }] of previews) if (listed.get(key) !== version) previews.delete(key);
   const wanted = items.filter((item) => !item.is_prefix && item.size <= PREVIEW_BYTES_MAX && !previews.has(item.key));
-  const entries = wanted.length ? await readKeys(wanted.map(({ key }) => key), consistency) : [];
+  const entries = wanted.length ? await readKeys(wanted.map(({ key }) => key), consistency, cancel) : [];
   for (const { key, version, bytes } of entries.filter(Boolean)) previews.set(key, { version, text: textOf(bytes) });
 }
 

@@ -3,9 +3,9 @@
 import { may } from "./api.js";
 import { alertCard, button, card, code, h, keyName, link, literal, note, p, pageUrl, propertyList, row } from "./dom.js";
 import { drafts, editor } from "./editor.js";
-import { breadcrumbs, folderOf } from "./folders.js";
+import { breadcrumbs, folderOf, weakReadCard } from "./folders.js";
 import { expiry, size } from "./format.js";
-import { readKey, writeIfUnchanged } from "./store.js";
+import { readKey, readStrongOrWeak, writeIfUnchanged } from "./store.js";
 import { valueView } from "./value.js";
 
 /** How long the browser has to start a download before the memory of the value is released. */
@@ -53,10 +53,12 @@ export function keyPage({ key = "" }, caller) {
   const load = async (message) => {
     try {
       // Unsaved text is shown without a request, so that the user can still copy it while the node is down.
-      const entry = drafts.has(page) || (await readKey(key));
+      const read = drafts.has(page) || (await readStrongOrWeak((level, cancel) => readKey(key, level, cancel)));
       if (drafts.has(page)) return showDraft();
+      const entry = read.result;
+      const warning = read.consistency === "weak" && weakReadCard("key");
       const create = may(caller, "write", key) && p(link("new", { prefix: key }, "Create it"));
-      show(message, entry ? [actions(entry), details(entry)] : card("", "The key does not exist", create));
+      show(message, warning, entry ? [actions(entry), details(entry)] : card("", "The key does not exist", create));
     } catch (problem) {
       if (drafts.has(page)) return showDraft();
       show(message, card("bad", "Cannot read the key", p(problem.message), button("Try again", reload)));

@@ -1,6 +1,6 @@
 // The console's entry point. It signs the user in and shows the page that the URL fragment names.
 
-import { get, token } from "./api.js";
+import { cancelReads, get, token } from "./api.js";
 import { card, code, field, form, h, input, note, p } from "./dom.js";
 import { drafts } from "./editor.js";
 import { keyPage, newKeyPage } from "./key.js";
@@ -49,6 +49,7 @@ function showPage() {
   const known = Object.hasOwn(PAGES, name) ? name : "overview";
   const { title, draw, tab = known } = PAGES[known];
   for (const link of tabs) link.ariaCurrent = link.hash === `#${tab}` ? "page" : null;
+  cancelReads();
   show(title, draw(Object.fromEntries(new URLSearchParams(query)), caller));
 }
 
@@ -83,7 +84,8 @@ async function start() {
   } catch (problem) {
     if (problem.status === 401) return;
     const again = h("button", { onclick: start }, "Try again");
-    const hint = problem.status === 503 && token.get() && note("Without a quorum, only the root token works.");
+    const accepted = note("Without a quorum, only the root token and tokens with the offline option work.");
+    const hint = problem.status === 503 && token.get() && accepted;
     show("Not available", card("bad", "Cannot load the cluster's status", p(problem.message), hint, again));
   }
 }

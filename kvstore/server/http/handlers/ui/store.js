@@ -3,10 +3,32 @@
 import { post, Problem, timeout } from "./api.js";
 import { bytesOf } from "./value.js";
 
+/** How long a strong read runs alone. This allows a round trip between continents, and a page within 0.5 s. */
+const STRONG_READ_MS = 200;
+
+/**
+ * Call `read(consistency, cancel)` at the strong level. If that is slow or finds no quorum, race it with a weak read.
+ * Return the first `result` and its `consistency`. Throws the Problem of the strong read if there is no result.
+ */
+export async function readStrongOrWeak(read) {
+  const loser = new AbortController();
+  const readAt = async (consistency) => ({ result: await read(consistency, loser.signal), consistency });
+  const strong = readAt("strong");
+  try {
+    const delay = new Promise((resolve) => setTimeout(resolve, STRONG_READ_MS));
+    const early = await Promise.race([strong, delay]).catch((problem) => {
+      if (problem.status < 503) throw problem;
+    });
+    return early ?? (await Promise.any([strong, readAt("weak")]).catch(() => strong));
+  } finally {
+    loser.abort();
+  }
+}
+
 /** Read keys in one batch. Return an entry with `bytes` for each key, or null if the key does not exist. */
-export async function readKeys(keys, consistency = "strong") {
+export async function readKeys(keys, consistency = "strong", cancel = undefined) {
   const operations = keys.map((key) => ({ op: "get", key }));
-  const { results } = await post("/v1/batch", { consistency, timeout }, { operations });
+  const { results } = await post("/v1/batch", { consistency, timeout }, { operations }, cancel);
   return results.map((result) => {
     if (result.status === 404) return null;
     if (result.status !== 200) throw new Problem(result.status, result.detail);
@@ -14,7 +36,7 @@ export async function readKeys(keys, consistency = "strong") {
   });
 }
 
-export const readKey = async (key) => (await readKeys([key]))[0];
+export const readKey = async (key, consistency, cancel) => (await readKeys([key], consistency, cancel))[0];
 
 /**
  * Apply an operation only if the key still has the version of `expected`, or does not exist if that is null.
