@@ -6,7 +6,7 @@ import getpass
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -29,19 +29,25 @@ http {
 UNPRIVILEGED_HAPROXY = {"user haproxy": "nbthread 1", "group haproxy": "", "maxconn 4096": "maxconn 100"}
 
 
+def single_node(node: str) -> dict[str, str]:
+    """Return the changes with which one node stands in for all three nodes of a sample, and is checked only once."""
+    changes = {"verifyhost n2": "disabled", "verifyhost n3": "disabled", "500ms": "1h pool-purge-delay 1h"}
+    return changes | {f"{address}:7001": node for address in ADDRESSES}
+
+
 @contextmanager
-def running_proxy(name: str, node: str, authority: Authority, directory: Path) -> Iterator[int]:
+def running_proxy(name: str, changes: Mapping[str, str], authority: Authority, directory: Path) -> Iterator[int]:
     """Run the proxy and yield its port.
 
-    One node stands in for all three nodes of the sample. The proxy logs its requests to the file `log` in `directory`.
+    `changes` replaces text in the sample, and must cover the nodes' addresses. The proxy logs its requests to the file
+    `log` in `directory`.
     """
     program = require_program(name)
     ports = PortBlock()
     certificate = authority.node("proxy")
     shutil.copy(certificate.key, f"{certificate.cert}.key")
-    replacements = {f"{address}:7001": node for address in ADDRESSES} | UNPRIVILEGED_HAPROXY
+    replacements = {**changes, **UNPRIVILEGED_HAPROXY}
     replacements |= {"*:443": f"127.0.0.1:{ports.base}", f"/etc/{name}/kvstore": str(authority.cert.parent)}
-    replacements |= {"verifyhost n2": "disabled", "verifyhost n3": "disabled", "500ms": "1h pool-purge-delay 1h"}
     (sample,) = DEPLOY.glob(f"proxies/{name}.*")
     (directory / "sample").write_text(substitute(sample.read_text("utf-8"), replacements))
     (directory / "main").write_text(NGINX_MAIN_CONFIG % getpass.getuser())

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.tls.authority import Authority
-from tests.e2e.deploy.proxies import running_proxy
+from tests.e2e.deploy.proxies import running_proxy, single_node
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import RESPONSE_TIMEOUT_S
 
@@ -172,7 +172,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module", params=["nginx", "haproxy"])
 def proxy(request: pytest.FixtureRequest, node: Endpoint, directory: Path) -> Iterator[Endpoint]:
-    with running_proxy(request.param, f"127.0.0.1:{node.port}", node.authority, directory) as port:
+    with running_proxy(request.param, single_node(f"127.0.0.1:{node.port}"), node.authority, directory) as port:
         proxy = Endpoint(port, node.authority, node.tokens)
         with closing(proxy.connection):
             yield proxy
