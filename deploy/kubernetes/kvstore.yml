@@ -10,6 +10,7 @@ metadata:
 spec:
   clusterIP: None
   # A node becomes ready only after it has reached other nodes, so their names must resolve before they are ready.
+  # The names also let clients reach a pod that is cut off from the others.
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: kvstore}
   ports:
@@ -72,6 +73,13 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: kvstore}
+      # If the machines are in several zones, each zone should get a pod.
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: kvstore}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -136,6 +144,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # Do not use /readyz/weak here. Updates and drains would then stop a pod while another has no quorum.
           readinessProbe:
             httpGet: {scheme: HTTPS, port: https, path: /readyz}
             periodSeconds: 3

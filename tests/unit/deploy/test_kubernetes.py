@@ -12,9 +12,11 @@ from kubernetes_validate import ValidationError, validate
 
 from kvstore.server.config.settings import SETTINGS_BY_NAME
 from tests.support.deployment_files import DEPLOY, dockerfile_stages, stage_environment
+from tests.support.tiers import extended
 
 RESOURCES: list[Any] = list(yaml.safe_load_all((DEPLOY / "kubernetes/kvstore.yml").read_text("utf-8")))
 HEADLESS_SERVICE, CLIENT_SERVICE, BUDGET, STATEFUL_SET = (resource["spec"] for resource in RESOURCES)
+LOCAL_SERVICE = yaml.safe_load((DEPLOY / "kubernetes/local-service.yml").read_text("utf-8"))
 POD = STATEFUL_SET["template"]["spec"]
 (CONTAINER,) = POD["containers"]
 VERSIONS = ("1.25", "1.37")
@@ -24,6 +26,18 @@ VERSIONS = ("1.25", "1.37")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_manifest_matches_the_strict_schemas(version: str) -> None:
     assert {validate(resource, version, strict=True) for resource in RESOURCES} == {version}
+
+
+@pytest.mark.parametrize("version", [extended("1.31"), VERSIONS[-1]])
+def test_local_service_matches_the_strict_schemas(version: str) -> None:
+    assert validate(LOCAL_SERVICE, version, strict=True) == version
+
+
+def test_cut_off_pod_stays_in_the_local_service_but_is_not_ready() -> None:
+    assert LOCAL_SERVICE["spec"]["publishNotReadyAddresses"]
+    assert LOCAL_SERVICE["spec"]["trafficDistribution"] == "PreferClose"
+    assert CONTAINER["readinessProbe"]["httpGet"]["path"] == "/readyz"
+    assert CONTAINER["livenessProbe"]["httpGet"]["path"] == "/livez"
 
 
 def test_strict_schema_rejects_a_misspelled_field() -> None:
@@ -46,7 +60,7 @@ def test_services_select_the_pods_and_their_ports() -> None:
     ports = {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
 
     assert STATEFUL_SET["selector"]["matchLabels"] == labels
-    for service in (HEADLESS_SERVICE, CLIENT_SERVICE):
+    for service in (HEADLESS_SERVICE, CLIENT_SERVICE, LOCAL_SERVICE["spec"]):
         assert service["selector"] == labels
         assert all(port["port"] == ports[port["targetPort"]] for port in service["ports"])
 

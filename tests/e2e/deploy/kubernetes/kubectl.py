@@ -35,7 +35,9 @@ def apply(namespace: Namespace, file: Path) -> None:
     resources = list(yaml.safe_load_all(file.read_text()))
     for resource in resources:
         namespace.store(resource)
-    (stateful_set,) = (resource["metadata"]["name"] for resource in resources if resource["kind"] == "StatefulSet")
+    stateful_set = next((each["metadata"]["name"] for each in resources if each["kind"] == "StatefulSet"), None)
+    if stateful_set is None:
+        return
     wanted = set(pod_names(namespace, stateful_set))
     existing = {directory.name for directory in namespace.directory.glob("pods/*")}
     for name in sorted(wanted - existing):

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,7 @@ from tests.support.repository import ROOT
 GUIDE = (ROOT / "docs/guides/kubernetes.md").read_text("utf-8")
 SECTIONS = {section.partition("\n")[0]: section for section in GUIDE.split("\n## ")}
 SERVICE = "kvstore.kvstore.svc"
+LOCAL_SERVICE = "kvstore-local.kvstore.svc"
 APPLICATION = """
 import kvstore
 
@@ -65,16 +67,18 @@ class Reader:
         assert result.returncode == 0, result.stderr
         return result.stdout
 
-    def connect(self, pod: str) -> ssl.SSLSocket:
-        """Connect to a pod as a client of the `kvstore` Service does, and verify the certificate."""
+    def connect(self, pod: str, service: str = SERVICE) -> ssl.SSLSocket:
+        """Connect to a pod as a client of a Service does, and verify the certificate."""
         tls = ssl.create_default_context(cafile=self.keys / "ca.pem")
-        return tls.wrap_socket(socket.create_connection((self.pod(pod).ip, 7001)), server_hostname=SERVICE)
+        return tls.wrap_socket(socket.create_connection((self.pod(pod).ip, 7001)), server_hostname=service)
 
-    def get(self, pod: str, path: str, token_file: str | None = "app.token") -> tuple[int, bytes]:
-        """Send a request that the `kvstore` Service has routed to this pod, and return the status and the body."""
+    def get(
+        self, pod: str, path: str, token_file: str | None = "app.token", service: str = SERVICE
+    ) -> tuple[int, bytes]:
+        """Send a request that a Service has routed to this pod, and return the status and the body."""
         headers = {"Authorization": f"Bearer {(self.keys / token_file).read_text().strip()}"} if token_file else {}
-        with closing(http.client.HTTPConnection(SERVICE, 7001)) as connection:
-            connection.sock = self.connect(pod)
+        with closing(http.client.HTTPConnection(service, 7001)) as connection:
+            connection.sock = self.connect(pod, service)
             connection.request("GET", path, headers=headers)
             response = connection.getresponse()
             return response.status, response.read()
@@ -139,6 +143,8 @@ def test_guide_starts_restarts_grows_repairs_and_shrinks_a_cluster(reader: Reade
     assert list(reader.members()) == ["kvstore-0", "kvstore-1", "kvstore-2"]
     assert reader.get("kvstore-1", greeting) == (200, b"hello")
 
+    check_cut_off_pod(reader)
+
     assert not reader.remaining
     assert not [file for file in reader.keys.glob("*.token") if file.read_text().strip() in reader.shell.transcript]
 
@@ -153,6 +159,21 @@ def add_node(reader: Reader) -> None:
     wait_until(lambda: pod.passes("startupProbe") and pod.passes("livenessProbe"), "the new pod to start")
     assert not pod.passes("readinessProbe")
     reader.shell(commands[admission:])
+
+
+def check_cut_off_pod(reader: Reader) -> None:
+    """Check that a pod without a quorum blocks updates, is not restarted, and serves clients of the local Service."""
+    reader.follow("Run across sites")
+    reader.shell("admin token create site --allow read:app/ --offline 24h > $DIR/site.token")
+    weak_read = partial(reader.get, "kvstore-0", "/v1/kv/app/greeting?consistency=weak", "site.token", LOCAL_SERVICE)
+    wait_until(lambda: weak_read() == (200, b"hello"), "the pod to learn the token")
+    for name in ("kvstore-1", "kvstore-2"):
+        reader.pod(name).stop()
+    pod = reader.pod("kvstore-0")
+    wait_until(lambda: not pod.passes("readinessProbe"), "the pod to lose its quorum")
+
+    assert pod.passes("livenessProbe")
+    assert weak_read() == (200, b"hello")
 
 
 def check_settings_without_loopback(pod: Pod) -> None:
