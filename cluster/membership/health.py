@@ -73,7 +73,7 @@ class NodeHealth:
     def serves_weak_alone(self) -> bool:
         """True if this node was restarted without a majority, and serves weak requests until its peers verify it.
 
-        It does not vote in that time: it reads its own replica, and stores writes as pending writes.
+        It does not vote in that time: it reads its own replica, and defers its writes.
         """
         return self.trusts_own_data and self.flags == HealthFlag.UNVERIFIED
 

@@ -52,7 +52,8 @@ from kvstore.cluster.protocol.quorum import Quorum, VoteResult
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
-from kvstore.cluster.protocol.writes.weak_write import WeakWrite, WriteAcknowledged
+from kvstore.cluster.protocol.writes.weak_write import WriteDeferred, WeakWrite, WriteAcknowledged
+from kvstore.cluster.protocol.writes.witness import confirms
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
@@ -92,6 +93,8 @@ class ScheduleOptions:
     fenced_reads: float = 0.0  # The share of reads with a fencing token.
     isolation: float = 0.0  # The probability per message that a different replica, or none, becomes isolated.
     starts_with_missed_fence: bool = False  # Start with a fenced write that one replica missed, then a weak write.
+    deferred_writes: bool = False  # Acknowledge a refused weak write with w=1 once its coordinator has stored it.
+    early_replies: bool = False  # Let the client of a strong write learn its success from a witness.
 
 
 @dataclass(frozen=True)
@@ -113,6 +116,9 @@ class Rules:
     put: type[PutChange] = PutChange
     read_back: type[ReadBack] = ReadBack
     keeps_fenced_tombstones: bool = True
+    stores_deferred_writes: bool = True
+    confirms: Callable[[PeerResult, int], bool] = confirms
+    early_reply_needs_own_vote: bool = True
 
 
 class ModelReplica:
@@ -196,6 +202,7 @@ class ProtocolRun:
     grants: Callable[[PeerResult], bool] = bool
     replies: Replies = field(default_factory=list)
     is_over: bool = False
+    has_responded: bool = False
 
 
 class RegisterModel:
@@ -431,15 +438,22 @@ class RegisterModel:
         self.written.add(ballot)
         needed = self.random.choice((1, 1, 2, 3))
         write = self.rules.weak_write(
-            KEY, record, needed=needed, majority=MAJORITY, replicas=REPLICAS, name_of=lambda node_id: f"n{node_id}"
+            KEY,
+            record,
+            needed=needed,
+            majority=MAJORITY,
+            replicas=REPLICAS,
+            name_of=lambda node_id: f"n{node_id}",
+            may_defer=self.options.deferred_writes and needed == 1,
         )
         try:
             end = yield from self._run_with_retries(write.run(), node)
-            if write.is_displaced and not isinstance(end, WriteAcknowledged):
+            is_stored = self.rules.stores_deferred_writes or not isinstance(end, WriteDeferred)
+            if write.is_displaced and is_stored and not isinstance(end, WriteAcknowledged):
                 self.replicas[node].keep_displaced(record)
         finally:  # This also runs when the node crashes.
             in_flight.discard(ballot)
-        if isinstance(end, WriteAcknowledged):
+        if isinstance(end, WriteAcknowledged | WriteDeferred):
             self.acknowledged.append(ballot)
         elif write.is_displaced:
             pass
@@ -604,7 +618,7 @@ class RegisterModel:
         run.replies = []
         for node_id in node_ids:
             if node_id == run.node and self.random.random() < self.options.own_first:
-                self.events.append(("reply", run, run.number, node_id, self.replicas[node_id].handle(step.request)))
+                self.events.append(("reply", run, run.number, node_id, self._handle(run, node_id, step.request)))
                 continue
             if self.random.random() < self.options.loss:
                 self.events.append(("reply", run, run.number, node_id, None))
@@ -613,10 +627,32 @@ class RegisterModel:
             if self.random.random() < self.options.duplicate:
                 self.events.append(("duplicate", node_id, step.request))
 
+    def _handle(self, run: ProtocolRun, node_id: int, request: PeerRequest) -> PeerResult:
+        """Pass a request to a replica. If the proposer's own replica accepts a client's value, send an early reply."""
+        reply = self.replicas[node_id].handle(request)
+        call = run.call
+        may_reply = self.options.early_replies and node_id == run.node and call.kind in ("put", "cas")
+        has_voted = isinstance(reply, Accepted) or not self.rules.early_reply_needs_own_vote
+        if may_reply and has_voted and isinstance(request, Accept) and request.record.value == _bytes(call.value or ""):
+            self.events.append(("early reply", run, request.record))
+        return reply
+
+    def _on_early_reply(self, run: ProtocolRun, record: Record) -> None:
+        witness = self.replicas[(run.node + self.random.randint(1, REPLICAS - 1)) % REPLICAS]
+        if self.rules.confirms(witness.handle(ReadRecord(KEY, value=False)), record.ballot):
+            self.committed.add(record.version)
+            self._respond(run, "ok", record)
+
     def _end(self, run: ProtocolRun, outcome: str, record: Record | None) -> None:
-        self.now += 1
         self.active -= 1
         run.is_over = True
+        self._respond(run, outcome, record)
+
+    def _respond(self, run: ProtocolRun, outcome: str, record: Record | None) -> None:
+        if run.has_responded:
+            return
+        run.has_responded = True
+        self.now += 1
         run.call.end = self.now
         run.call.outcome = outcome
         run.call.seen = record.value.decode() if record is not None and record.value is not None else None
@@ -641,11 +677,13 @@ class RegisterModel:
                 if self.random.random() >= speed:
                     self.events.append(event)
                     break
+        elif kind == "early reply":
+            self._on_early_reply(*rest)
         elif kind == "duplicate":
             self.replicas[rest[0]].handle(rest[1])
         elif kind == "request":
             run, number, node_id, request = rest
-            reply = self.replicas[node_id].handle(request)
+            reply = self._handle(run, node_id, request)
             is_lost = self.random.random() < self.options.loss
             self.events.append(("reply", run, number, node_id, None if is_lost else reply))
         else:

@@ -9,6 +9,10 @@ PRESETS = {
     "strong only": ScheduleOptions(),
     "strong and weak": ScheduleOptions(weak=0.25),
     "weak, clocks far apart": ScheduleOptions(weak=0.25, skew=400),
+    "deferred writes": ScheduleOptions(
+        weak=0.4, deferred_writes=True, deletes=0.3, purges=0.15, restarts=0.02, relay=0.15, skew=100, calls=12
+    ),
+    "early replies": ScheduleOptions(early_replies=True, weak=0.1, deferred_writes=True, relay=0.15, loss=0.15),
     "many copies": ScheduleOptions(relay=0.3, duplicate=0.5, concurrency=6, calls=16),
     "lossy": ScheduleOptions(loss=0.2, weak=0.1, concurrency=5, calls=16),
     "two proposers and relays": ScheduleOptions(

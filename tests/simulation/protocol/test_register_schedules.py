@@ -205,6 +205,11 @@ class PreparedUnderOtherFences(PreparedBallots):
         return PreparedBallot(found[0], state.record) if (state.promised, state.ballot) == found[:2] else None
 
 
+def has_ballot_or_higher(reply: PeerResult, ballot: int) -> bool:
+    return reply.record is not None and reply.record.ballot >= ballot
+
+
+EARLY = PRESETS["early replies"]
 WEAK_FENCED = PRESETS["fenced and weak"]
 MISSED_FENCE = PRESETS["fenced, one replica missed the token"]
 FENCED_DELETES = replace(PRESETS["fenced"], deletes=0.4)
@@ -248,6 +253,14 @@ MUTANTS = {
     ),
     # A weak write counts as superseded by a strong record, and an older value replaces it.
     "strong-record-supersedes": (Rules(weak_write=SupersededByAnything), replace(WEAK, loss=0.2), 8_000),
+    # A weak write that every replica refused is acknowledged and then lost.
+    "deferred-write-is-not-stored": (Rules(stores_deferred_writes=False), PRESETS["deferred writes"], 4_000),
+    # A write that only the primary has is acknowledged.
+    "early-reply-without-witness": (Rules(confirms=lambda reply, ballot: True), EARLY, 4_000),
+    # A write that another proposer overtook is acknowledged.
+    "witness-has-a-higher-ballot": (Rules(confirms=has_ballot_or_higher), EARLY, 4_000),
+    # A write that only the witness has is acknowledged.
+    "early-reply-without-own-vote": (Rules(early_reply_needs_own_vote=False), EARLY, 8_000),
     # A deleted value that one replica has kept comes back.
     "purge-before-all-hold-it": (Rules(compares_all=False), DELETIONS, 4_000),
     # An acknowledged weak write that is displaced at the time counts as deleted.
