@@ -207,7 +207,7 @@ class NodeComponents(ABC):
             on_added=self._on_undelivered_write,
             bytes_max=hints_bytes_max,
         )
-        self.weak_writer = WeakWriter(self.services, self.hints, self._clock_offset_max_s)
+        self.weak_writer = WeakWriter(self.services, self.hints, self.displaced_writes, self._clock_offset_max_s)
 
     def _build_coordinator(self) -> None:
         coordinator = Coordinator(self.services, self.weak_writer, self.primary)
@@ -215,7 +215,9 @@ class NodeComponents(ABC):
         self.context.submit = coordinator.submit_one
         self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
         # These entry points are bound methods instead of wrappers, which saves one call per request.
-        self.page = KeyLister(self.services, coordinator.read, self._announce_expiry).page
+        self.page = KeyLister(
+            self.services, coordinator.read, self._announce_expiry, self.displaced_writes.deferred
+        ).page
         self.write = coordinator.write
         self.begin_write = coordinator.begin_write
         self.begin_writes = coordinator.begin_writes

@@ -129,7 +129,9 @@ class Heartbeats:
 
     def _on_reply(self, sent_s: float, boot: int, node_id: int, reply: PeerResult) -> None:
         if isinstance(reply, HeartbeatReply):
-            self._on_round_trip(node_id, self._clock.monotonic_s() - sent_s)
+            round_trip_s = self._clock.monotonic_s() - sent_s
+            self._on_round_trip(node_id, round_trip_s)
+            self._peer_health.distances.record(node_id, round_trip_s)
             self._clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
             # A heartbeat that the peer has since sent on the other connection may have newer health flags.
             if self._last_received_s.get(node_id, -inf) <= sent_s:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import cached_property
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import structlog
 
@@ -31,6 +31,15 @@ from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 DRAIN_POLL_S = 0.01
 """How often a node that is shutting down checks whether its running requests have finished."""
 log = structlog.get_logger()
+
+
+class UndeliveredWrites(NamedTuple):
+    """Statistics about the weak writes that a node stores for later delivery, as hints or as displaced writes."""
+
+    waiting: int
+    oldest_s: float
+    superseded: int
+    """How many lost to a newer write from elsewhere before they reached a majority, since the node started."""
 
 
 class ClusterNode(NodeComponents):
@@ -59,7 +68,7 @@ class ClusterNode(NodeComponents):
             log.warning("Corrupt hash trees on disk; rebuilding them from the stored records")
             await self._commits.wait(self._commits.set_all_leaves(await self.trees.rebuild(self._engine)))
         for (key, _), record in (await self._engine.displaced_writes()).items():
-            self.displaced_writes.add(key, record)
+            self.displaced_writes.add_stored(key, record)
         await self.hints.load()
 
     async def start(self) -> None:
@@ -193,6 +202,12 @@ class ClusterNode(NodeComponents):
         if isinstance(reply, Unhealthy):
             return f"{name} could not run the repair ({reply.reason})"
         return f"the connection to {name} was lost"
+
+    def undelivered_writes(self) -> UndeliveredWrites:
+        now_ms = self._clock.wall_ms()
+        stores = self.hints, self.displaced_writes
+        oldest_s = max(store.oldest_age_s(now_ms) for store in stores)
+        return UndeliveredWrites(sum(map(len, stores)), oldest_s, sum(store.superseded for store in stores))
 
     # -- requests from other nodes -----------------------------------------------------------------------------------
 

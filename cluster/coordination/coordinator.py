@@ -29,7 +29,7 @@ from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.model.changes import PutChange, highest_fence_seen
+from kvstore.cluster.model.changes import Merge, PutChange, highest_fence_seen
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     Conflict,
@@ -71,7 +71,8 @@ class Coordinator:
         self._own_id = services.node_id
         self._weak_writer = weak_writer
         self._primary = primary
-        self.reader = KeyReader(services, self.submit_one)
+        self._displaced = weak_writer.displaced
+        self.reader = KeyReader(services, self.submit_one, self._displaced.deferred)
         self.read = self.reader.read
         self._granted_fences = GrantedFences(self.read, lambda: services.topology().majority)
         self.forwarded = 0
@@ -112,6 +113,7 @@ class Coordinator:
         now_ms = context.ballots.now_ms()
         deadline_s = context.clock.monotonic_s() + timeout_s
         batch = ChangeBatch(_puts_of(requests, now_ms), first.needed, deadline_s, on_outcomes)
+        batch.above = first.above
         indexes: Sequence[int] = range(len(requests))
         if self._health.flags:
             rejections = {
@@ -153,6 +155,10 @@ class Coordinator:
     def submit(self, batch: ChangeBatch, indexes: Sequence[int] = (0,), rejected_by: tuple[int, ...] = ()) -> None:
         """Send the batch's writes at `indexes` to the primaries of their keys, skipping the nodes in `rejected_by`."""
         changes = batch.changes
+        if self._displaced.deferred:  # The primary must get this node's earlier weak write of a key first.
+            for index in indexes:
+                if type(changes[index][1]) is not Merge:
+                    self._displaced.merge_if_waiting(changes[index][0])
         topology = self._topology()
         if len(indexes) == 1:
             key, change = changes[indexes[0]]
@@ -199,7 +205,7 @@ class Coordinator:
             call_safely(batch.on_outcomes, [(index, primary) for index in indexes])
         else:
             self.forwarded += 0 if rejected_by else len(indexes)
-            ForwardedWrites(self._context, batch, indexes, self.submit).send(primary, rejected_by)
+            ForwardedWrites(self._context, self._topology(), batch, indexes, self.submit).send(primary, rejected_by)
 
     # -- fencing tokens ----------------------------------------------------------------------------------------------
 

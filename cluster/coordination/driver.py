@@ -18,6 +18,7 @@ from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import (
+    Accepted,
     Change,
     ChangeOutcome,
     PeerRequest,
@@ -35,7 +36,8 @@ from kvstore.cluster.runtime.tasks import call_safely
 DEADLINE_CHECK_S = 0.02
 """How often the deadlines of running requests are checked. This is also the precision of every timeout."""
 SLOW_REPLICA_S = 0.1
-"""How long a read or write waits for a slow replica before it continues without that replica.
+"""How long a read or write waits for a slow replica before it continues without that replica, in addition to the
+round trip to a replica at another site.
 
 The value is far above a healthy reply time and far below a request timeout. The wait doubles each time that it runs
 out. Late replies are ignored, so with a fixed wait a slow network would never deliver enough replies in time.
@@ -183,10 +185,12 @@ class ProtocolDriver(HasDeadline):
         self._steps = steps
         self._node_ids = node_ids
         self.deadline_s = deadline_s
-        self._wait_s = SLOW_REPLICA_S
+        self._wait_s = SLOW_REPLICA_S + context.peer_health.distances.longest_s(node_ids)
         self._on_end = on_end
         self._on_expire = on_expire
         self._round: _Round | None = None
+        self.on_accepted: Callable[[int], None] | None = None
+        """Called with the id of each replica that grants the accept for which the algorithm is waiting."""
 
     def start(self) -> None:
         """Register the read or write with the deadline timer, and start its algorithm."""
@@ -286,6 +290,8 @@ class _Round:
         if self.driver._round is not self:
             return
         self.replies.append((node_id, reply))
+        if self.driver.on_accepted is not None and type(reply) is Accepted:
+            self.driver.on_accepted(node_id)
         is_granted = type(reply) is self.reply_type if self.grants is None else self.grants(reply)
         result = self.quorum.add(is_granted, node_id)
         if result is VoteResult.PENDING:

@@ -33,7 +33,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.writes.weak_write import is_acknowledged
 from kvstore.cluster.runtime.tasks import call_safely, set_result_once
-from kvstore.storage.ballot import NONE, unix_ms_of
+from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.engine import HintPage, StorageError
 from kvstore.storage.record import Hint, Record
 
@@ -65,15 +65,17 @@ log = structlog.get_logger()
 class _HintEntry:
     """The in-memory entry of a hint. The hint's key and value are only on disk."""
 
-    __slots__ = ("is_displaced", "is_only_copy", "partition", "size", "targets", "version")
+    __slots__ = ("is_displaced", "is_only_copy", "is_unseen", "partition", "size", "targets", "version")
 
-    def __init__(self, hint: Hint, partition: int) -> None:
+    def __init__(self, hint: Hint, partition: int, is_unseen: bool) -> None:
         self.targets = hint.targets
         self.is_only_copy = hint.is_only_copy
         self.partition = partition
         self.version = hint.record.version
         self.size = stored_size(hint.key, hint.record)
         self.is_displaced = False
+        self.is_unseen = is_unseen
+        """True if no majority has had the write, and it has not been counted as superseded."""
 
 
 class HintedHandoff:
@@ -115,6 +117,8 @@ class HintedHandoff:
         """The number of hint deliveries since this node started. A hint counts once for each target."""
         self.dropped = 0
         """The number of hints that were dropped at the size limit, undelivered, since this node started."""
+        self.superseded = 0
+        """The number of hints whose write was superseded from elsewhere before it reached a majority."""
         self.on_added = on_added
         """Called with the partition and version of each new hint, before the hint is on disk."""
 
@@ -174,7 +178,9 @@ class HintedHandoff:
         return fits
 
     def _add(self, number: int, hint: Hint) -> None:
-        entry = self._entries[number] = _HintEntry(hint, self._partition_of(hint.key))
+        topology = self._topology()
+        is_unseen = topology.n - len(hint.targets) < topology.majority
+        entry = self._entries[number] = _HintEntry(hint, self._partition_of(hint.key), is_unseen)
         self._versions.add(entry.partition, number, entry.version)
         self.size_bytes += entry.size
         if not entry.is_only_copy:
@@ -308,6 +314,10 @@ class HintedHandoff:
         self, handled: asyncio.Future[bool], number: int, hint: Hint, node_id: int, reply: PeerResult
     ) -> None:
         """Handle a target's reply to a hint, even a late one. `handled` becomes False if the delivery failed."""
+        if type(reply) in (Accepted, Refused) and (entry := self._entries.get(number)) is not None and entry.is_unseen:
+            entry.is_unseen = False
+            if type(reply) is Refused:
+                self.superseded += is_superseded_from_elsewhere(entry.version, reply.version, reply.weak)
         is_delivered = type(reply) is Accepted or is_acknowledged(reply, hint.record)
         if is_delivered:
             self._mark_delivered(number, node_id, hint)
@@ -372,6 +382,11 @@ class HintedHandoff:
         heads = [next(iter(waiting)) for waiting in self._waiting.values() if waiting]
         oldest_ms = min((unix_ms_of(self._entries[number].version) for number in heads), default=now_ms)
         return max(now_ms - oldest_ms, 0) / 1000
+
+
+def is_superseded_from_elsewhere(version: int, found_version: int, is_found_weak: bool) -> bool:
+    """Return True if a weak write has lost to a newer write, other than a later weak write through the same node."""
+    return found_version > version and not (is_found_weak and node_id_of(found_version) == node_id_of(version))
 
 
 def stored_size(key: bytes, record: Record) -> int:

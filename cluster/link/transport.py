@@ -45,6 +45,9 @@ class Transport(Protocol):
     def is_alive(self, node_id: int) -> bool:
         """Return True if the node appears to be reachable. This guides routing, and safety never depends on it."""
 
+    def is_quiet(self, node_id: int) -> bool:
+        """Return True if the peer has missed a heartbeat, even if it still counts as alive."""
+
 
 async def send_request(transport: Transport, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
     """Send one request to a node and return its reply, or NoReply if none arrives within the timeout."""
@@ -179,6 +182,9 @@ class PeerTransport:
     def is_alive(self, node_id: int) -> bool:
         """Return True if the node appears to be reachable. The result is cached because requests need it often."""
         return node_id in self._alive
+
+    def is_quiet(self, node_id: int) -> bool:
+        return self.detector.is_quiet(node_id, self._clock.monotonic_s())
 
     def refresh_liveness(self) -> None:
         """Recompute the cached set of reachable nodes. This must run more than once per heartbeat interval."""

@@ -25,9 +25,11 @@ from kvstore.cluster.model.locks.outcomes import (
     LockQueued,
     LockReleased,
 )
-from kvstore.cluster.model.locks.register import RegisterError
+from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockRequest, LockState
 from kvstore.cluster.protocol.messages.locks import (
+    LockAcquire,
+    LockStep,
     LockStepOutcome,
     WaiterEntry,
 )
@@ -113,7 +115,9 @@ class ManagedLock:
         self._steps.append(step)
         self._ensure_running()
 
-    async def acquire(self, waiting: WaiterEntry, waits: bool, timeout_s: float) -> LockStepOutcome:
+    async def acquire(
+        self, waiting: WaiterEntry, waits: bool, timeout_s: float, via: Register | None = None
+    ) -> LockStepOutcome:
         """Grant the lock if it is free and no other client is ahead in its queue.
 
         Otherwise queue the request if `waits` is true, or else return LockBusy. Call this method only through submit(),
@@ -122,25 +126,27 @@ class ManagedLock:
         # A new manager collects the waiters of all nodes first, so a request can find itself in the queue.
         first = next(iter(self.queue), waiting)
         if (first.node_id, first.number) == (waiting.node_id, waiting.number):
-            grant = await self._lock.acquire(waiting.request, timeout_s)
+            grant = await self._lock.acquire(waiting.request, timeout_s, via)
             self._on_state_observed()
             if grant is not None:
                 self.queue.remove(waiting.node_id, waiting.number)
                 return granted_outcome(grant, waiting.request)
         return LockQueued(self.add(waiting)) if waits else self._busy(waiting.request)
 
-    async def renew(self, token: bytes, timeout_s: float) -> LockStepOutcome:
+    async def renew(self, token: bytes, timeout_s: float, via: Register | None = None) -> LockStepOutcome:
         """Renew the lease of the holder with the lock token `token`.
 
         A renewal is not queued with submit(), because the lease could expire while it waits behind the lock's other
         work. Raises RegisterError if the lock's state cannot be written.
         """
-        grant = await self._lock.renew(token, timeout_s)
+        grant = await self._lock.renew(token, timeout_s, via)
         self._on_state_observed()
         permits = self._lock.state.permits if self._lock.state is not None else 1
         return LockNotHeld() if grant is None else LockGranted(grant.owner, grant.fence, grant.ttl_ms, permits)
 
-    async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockStepOutcome:
+    async def release(
+        self, token: bytes, timeout_s: float, only: GrantId | None = None, via: Register | None = None
+    ) -> LockStepOutcome:
         """Release the lock that the lock token `token` holds, and pass it to the next waiter in the same write.
 
         If `only` is given, release only the acquisition that it identifies, and only if that lease has not been renewed
@@ -149,7 +155,7 @@ class ManagedLock:
         next_waiter = await self._next_confirmed() if self.queue else None
         request = None if next_waiter is None else next_waiter.request
         try:
-            released, grant = await self._lock.release_to_next(token, request, timeout_s, only)
+            released, grant = await self._lock.release_to_next(token, request, timeout_s, only, via)
         except RegisterError:
             self._needs_recheck = True
             raise
@@ -270,6 +276,18 @@ class ManagedLock:
             first = self.queue.first(self._clock.monotonic_s(), ())
             return LockBusy(first.request.owner if first is not None else "", 0.0, request.permits)
         return LockBusy(state.grants[0].owner, self._leases.next_expiry_s(self._lock.key) or 0.0, state.permits)
+
+
+def outcome_of_change(request: LockAcquire | LockStep, before: LockState, after: LockState) -> LockStepOutcome | None:
+    """Return the outcome of a request whose step has changed the lock in this way, or None unless it is a success."""
+    if isinstance(request, LockAcquire):
+        grant = after.grant_for_token(request.waiting.request.token)
+        return None if grant is None else granted_outcome(grant, request.waiting.request)
+    grant = after.grant_for_token(request.token)
+    if not request.is_release:
+        return None if grant is None else LockGranted(grant.owner, grant.fence, grant.ttl_ms, after.permits)
+    released = before.grant_for_token(request.token)
+    return LockReleased(released.fence) if released is not None and grant is None else None
 
 
 def granted_outcome(grant: LockGrant, request: LockRequest) -> LockGranted:

@@ -28,8 +28,9 @@ from typing import Any, assert_never
 
 import structlog
 
+from kvstore.cluster.coordination.writing.batch import Witness
 from kvstore.cluster.link.transport import send_request
-from kvstore.cluster.locks.managed_lock import ManagedLock, granted_outcome
+from kvstore.cluster.locks.managed_lock import ManagedLock, granted_outcome, outcome_of_change
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
@@ -37,7 +38,7 @@ from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.outcomes import (
     WaiterStatus,
 )
-from kvstore.cluster.model.locks.register import RegisterError
+from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.cluster.model.locks.state import LockGrant, LockState, decode, encode
 from kvstore.cluster.protocol.messages.locks import (
     CollectWaiters,
@@ -56,7 +57,7 @@ from kvstore.cluster.protocol.messages.locks import (
     RegisterWaiters,
     WaiterEntry,
 )
-from kvstore.cluster.protocol.messages.replication import NoReply, PeerResult, Respond
+from kvstore.cluster.protocol.messages.replication import EarlyReply, NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.keyspace import partition_of
 
@@ -131,14 +132,16 @@ class LockManager:
             case LockAcquire(waiting=waiting, waits=waits):
                 left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
                 lock = self._managed_lock(waiting.key)
-                lock.submit(lambda: run_and_reply(lock.acquire(waiting, waits, left_s)))
+                via = self._replying_early(waiting.key, request, respond, token)
+                lock.submit(lambda: run_and_reply(lock.acquire(waiting, waits, left_s, via)))
             case LockStep(key=key, token=lock_token):
                 left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
                 lock = self._managed_lock(key)
+                via = self._replying_early(key, request, respond, token)
                 if request.is_release:
-                    lock.submit(lambda: run_and_reply(lock.release(lock_token, left_s)))
+                    lock.submit(lambda: run_and_reply(lock.release(lock_token, left_s, via=via)))
                 else:
-                    self._tasks.spawn(run_and_reply(lock.renew(lock_token, left_s)), "renew a lock")
+                    self._tasks.spawn(run_and_reply(lock.renew(lock_token, left_s, via)), "renew a lock")
             case RegisterWaiters(waiting=announced):
                 respond(
                     token,
@@ -153,6 +156,19 @@ class LockManager:
                 respond(token, InspectLocksReply(queues, [self._first_waiters(key) for key, _ in locks]))
             case _:
                 assert_never(request)
+
+    def _replying_early(
+        self, key: bytes, request: LockAcquire | LockStep, respond: Respond, token: int
+    ) -> Register | None:
+        """Return a handle of the lock's register that sends early replies, or None if the request wants none."""
+        if request.witness_id is None:
+            return None
+
+        def reply_early(ballot: int, epoch: int, values: tuple[bytes | None, bytes | None]) -> None:
+            if (outcome := outcome_of_change(request, *map(decode, values))) is not None:
+                respond(token, EarlyReply(ballot, epoch, LockStepReply(outcome)))
+
+        return self._registers.of(key, Witness(request.witness_id, reply_early))
 
     def _first_waiters(self, key: bytes) -> list[WaiterStatus]:
         first = islice(self._locks[key].queue, LISTED_WAITERS_MAX) if key in self._locks else ()
@@ -200,8 +216,11 @@ class LockManager:
             self._collections[partition] = collected
             self._collect_waiters(partition, collected)
         if not collected.done():
-            await asyncio.wait([collected], timeout=COLLECT_TIMEOUT_S)
+            await asyncio.wait([collected], timeout=COLLECT_TIMEOUT_S + self._longest_round_trip_s())
             set_result_once(collected, None)
+
+    def _longest_round_trip_s(self) -> float:
+        return self._context.peer_health.distances.longest_s(list(self._topology().by_node_id))
 
     def _collect_waiters(self, partition: int, collected: asyncio.Future[None]) -> None:
         transport = self._context.transport
@@ -220,9 +239,8 @@ class LockManager:
 
     async def confirm(self, waiting: WaiterEntry) -> bool | None:
         """Return whether a queued client still wants the lock, or None if the client's node does not reply."""
-        reply = await send_request(
-            self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_TIMEOUT_S
-        )
+        timeout_s = CONFIRM_TIMEOUT_S + self._context.peer_health.distances.round_trip_s(waiting.node_id)
+        reply = await send_request(self._context.transport, waiting.node_id, LockConfirm(waiting.number), timeout_s)
         if isinstance(reply, LockWaiterReply):
             return reply.yes
         self._unresponsive_until_s[waiting.node_id] = self._clock.monotonic_s() + SKIP_UNRESPONSIVE_S

@@ -18,8 +18,12 @@ from collections import OrderedDict
 from functools import partial
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
+from kvstore.cluster.coordination.early_replies import choose_witness, with_witness
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
 from kvstore.cluster.locks.waiters import MANAGER_CHECK_S, LockWaiter, WaiterAnnouncer
 from kvstore.cluster.membership.health import HealthFlag
@@ -247,7 +251,7 @@ class LockProxy:
             waiter.manager_id = candidates.pop(0)
             waiter.announced_s = self._clock.monotonic_s()
             acquire = LockAcquire(waiter.entry, waiter.waits, int(budget_s * BUDGET_SHARE * 1000))
-            self._context.transport.send(waiter.manager_id, acquire, on_reply)
+            self._send(waiter.manager_id, waiter.entry.key, acquire, on_reply)
 
         def on_reply(node_id: int, reply: PeerResult) -> None:
             if isinstance(reply, LockStepReply):
@@ -261,6 +265,13 @@ class LockProxy:
                 waiter.finish(Unknown(self._topology().majority, 0, (), None))
 
         try_next_candidate()
+
+    def _send(self, manager_id: int, key: bytes, request: LockAcquire | LockStep, on_reply: OnReply) -> None:
+        """Send a request to a lock manager, and ask for an early reply if that node is far away."""
+        context = self._context
+        if (witness_id := choose_witness(context, self._topology(), key, manager_id)) is not None:
+            request = replace(request, witness_id=witness_id)
+        context.transport.send(manager_id, request, with_witness(context, key, witness_id, on_reply))
 
     def _on_acquire_outcome(self, waiter: LockWaiter, outcome: LockStepOutcome) -> None:
         if isinstance(outcome, LockQueued):
@@ -341,7 +352,7 @@ class LockProxy:
     async def _send_step(self, node_id: int, step: LockStep, deadline_s: float) -> PeerResult:
         """Send a lock renewal or release to a node. Return its reply, or NoReply on a timeout or if the node fails."""
         future: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-        self._context.transport.send(node_id, step, lambda _, reply: set_result_once(future, reply))
+        self._send(node_id, step.key, step, lambda _, reply: set_result_once(future, reply))
 
         def check_progress() -> float:
             left_s = deadline_s - self._clock.monotonic_s()

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import batch_of_one
+from kvstore.cluster.coordination.writing.batch import Witness, batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
 from kvstore.cluster.model.consistency import Level
@@ -67,9 +67,12 @@ class ReplicatedRegisters:
         The node then stops acting as a primary, and forwards writes to another node.
         """
 
-    def of(self, key: bytes) -> ReplicatedRegister:
-        """Return the register that is stored under `key`."""
-        return ReplicatedRegister(key, self)
+    def of(self, key: bytes, witness: Witness | None = None) -> ReplicatedRegister:
+        """Return the register that is stored under `key`.
+
+        The outcome that `witness` gets for a change is the pair of the register's values before and after it.
+        """
+        return ReplicatedRegister(key, self, witness)
 
     @property
     def majority(self) -> int:
@@ -87,8 +90,9 @@ class ReplicatedRegisters:
 class ReplicatedRegister:
     """Reads and atomically changes the value of one replicated key. It implements the Register protocol."""
 
-    def __init__(self, key: bytes, registers: ReplicatedRegisters) -> None:
+    def __init__(self, key: bytes, registers: ReplicatedRegisters, witness: Witness | None) -> None:
         self.key = key
+        self._witness = witness
         self._registers = registers
         self._clock = registers.context.clock
 
@@ -137,13 +141,18 @@ class ReplicatedRegister:
         raise NotChanged(found)
 
     async def _compute(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
+        witness = self._witness
+        if witness is not None:
+            function, witness = _reporting_both_values(function, witness)
         compute = Compute(function, self._registers.context.ballots.now_ms(), CONTENT_TYPE)
-        outcome = await self._propose(compute, deadline_s)
+        outcome = await self._propose(compute, deadline_s, witness)
         if isinstance(outcome, ComputeResult):
             return RegisterResult(outcome.record.value if outcome.record is not None else None, outcome.is_new)
         raise _register_error(outcome)
 
-    async def _propose(self, change: PutChange | Compute, deadline_s: float) -> ProposalOutcome:
+    async def _propose(
+        self, change: PutChange | Compute, deadline_s: float, witness: Witness | None = None
+    ) -> ProposalOutcome:
         """Propose a write to the register and return its outcome.
 
         Cancelling the caller does not stop a submitted write.
@@ -152,10 +161,28 @@ class ReplicatedRegister:
         majority = self._registers.majority
         on_outcome = partial(set_result_once, future)
         if isinstance(change, Compute):  # A function cannot be forwarded, so this node proposes the change.
-            self._registers.primary.submit(batch_of_one(self.key, change, majority, deadline_s, on_outcome))
+            batch = batch_of_one(self.key, change, majority, deadline_s, on_outcome)
+            batch.witness = witness
+            self._registers.primary.submit(batch)
         else:
             self._registers.context.submit(self.key, change, majority, deadline_s, on_outcome)
         return await future
+
+
+def _reporting_both_values(function: RegisterFunction, witness: Witness) -> tuple[RegisterFunction, Witness]:
+    """Wrap a change and its witness, so that the witness gets the old and the new value of each proposal."""
+    values_before: dict[bytes | None, bytes | None] = {}
+
+    def recording(before: bytes | None, now_ms: int) -> bytes | None:
+        after = function(before, now_ms)
+        values_before[after] = before
+        return after
+
+    def reply_early(ballot: int, epoch: int, result: ComputeResult) -> None:
+        if result.record is not None and result.record.value in values_before:
+            witness.reply_early(ballot, epoch, (values_before[result.record.value], result.record.value))
+
+    return recording, Witness(witness.node_id, reply_early)
 
 
 def _register_error(outcome: ProposalOutcome) -> NotChanged | MayBeChanged:

@@ -7,6 +7,8 @@ machine has longer intervals and therefore gets more time.
 
 from __future__ import annotations
 
+from math import inf
+
 HEARTBEAT_INTERVAL_S = 0.2
 """The time between two heartbeats to each peer.
 
@@ -18,6 +20,8 @@ SUSPECT_AFTER_INTERVALS = 3.0
 That is 0.6 s in an idle cluster. A client should get a response within a second even if its key's primary has just
 paused. Cassandra waits for 18 intervals, but here a false suspicion only routes requests through another replica.
 """
+QUIET_AFTER_INTERVALS = 1.25
+"""A peer has missed a heartbeat after a silence of this many times its mean time between messages."""
 MEAN_S_MAX = 1.0
 """The cap on a peer's mean time between messages, so that even a very slow peer counts as down after 3 s of silence."""
 _WEIGHT = 0.1
@@ -55,7 +59,11 @@ class FailureDetector:
 
     def is_alive(self, node_id: int, now_s: float) -> bool:
         """Return True if the peer was heard from recently enough to be worth sending requests to."""
-        last_s = self._heard_s.get(node_id)
-        return last_s is not None and now_s - last_s < SUSPECT_AFTER_INTERVALS * self._mean_s.get(
-            node_id, HEARTBEAT_INTERVAL_S
-        )
+        return self._silent_intervals(node_id, now_s) < SUSPECT_AFTER_INTERVALS
+
+    def is_quiet(self, node_id: int, now_s: float) -> bool:
+        """Return True if the peer has missed a heartbeat, which is the first sign that it may be down."""
+        return self._silent_intervals(node_id, now_s) >= QUIET_AFTER_INTERVALS
+
+    def _silent_intervals(self, node_id: int, now_s: float) -> float:
+        return (now_s - self._heard_s.get(node_id, -inf)) / self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntFlag
 
+from kvstore.cluster.membership.distances import Distances
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REBALANCING_PROTOCOL, REQUEST_LOG_PROTOCOL
 
 
@@ -117,12 +118,13 @@ class NodeHealth:
 
 
 class PeerHealth:
-    """Chooses which nodes to send requests to, based on their liveness, health flags and protocol versions."""
+    """Chooses which nodes to send requests to, based on their liveness, health, distance and protocol versions."""
 
     def __init__(self, is_alive: Callable[[int], bool], own_id: int, own: NodeHealth) -> None:
         self._is_alive = is_alive
         self._own_id = own_id
         self._own = own
+        self.distances = Distances()
         self._unreadable: set[int] = set()
         self._unwritable: set[int] = set()
         self.flags: dict[int, HealthFlag] = {}

@@ -103,6 +103,8 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
     """True if no other node is expected to write the key. A coordinator that is a replica of the key then proposes the
     write itself, instead of forwarding it to the key's primary. If the expectation is wrong, the write is still safe.
     """
+    above: int = 0
+    """The version of the key that the client's session has seen. The write gets a higher one."""
 
     def expires_at_ms(self, now_ms: int) -> int:
         """Return the value's expiry time in Unix milliseconds if the write starts at `now_ms`, or 0 for no expiry."""
@@ -166,8 +168,8 @@ class WriteOk(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """
     replicas: tuple[str, ...]
     hinted: bool = False
-    """True if the coordinator stored the write on its own disk, as a hint for unreachable replicas or to re-propose
-    later.
+    """True if the coordinator stored the write on its own disk, as a hint for unreachable replicas or as a deferred
+    write.
     """
 
 

@@ -23,4 +23,6 @@ version, a weak read of a locked key looks up whether the transaction has commit
 """
 RANGE_PROTOCOL = 11
 """The protocol version that adds reading key ranges in blocks, and comparing them by digest."""
-LATEST_PROTOCOL = RANGE_PROTOCOL
+EARLY_REPLY_PROTOCOL = 12
+"""The protocol version that adds early replies. A node gets one only if its request names a witness."""
+LATEST_PROTOCOL = EARLY_REPLY_PROTOCOL

@@ -277,6 +277,9 @@ class _RegisterTransport:
     def is_alive(self, node_id: int) -> bool:
         return self._context.peer_health.supports_rebalancing(node_id)
 
+    def is_quiet(self, node_id: int) -> bool:
+        return self._context.transport.is_quiet(node_id)
+
 
 def _key_of(topology: Topology) -> bytes:
     return b"%d" % topology.epoch

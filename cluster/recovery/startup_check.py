@@ -148,7 +148,12 @@ class StartupCheck:
         In a two-member cluster, no other node can verify this one, and the peer has no other node to recover from. The
         exception does not apply to a new or copied data directory, because then both nodes have lost state.
         """
-        return set(self._members()) == {self._own_id, recovering} and self._initial_sequence > 0 and not self.is_copied
+        return set(self._members()) == {self._own_id, recovering} and self.is_own_directory
+
+    @property
+    def is_own_directory(self) -> bool:
+        """Return True if the data directory is neither new nor a copy."""
+        return self._initial_sequence > 0 and not self.is_copied
 
     def evaluate(self) -> StateIntegrity:
         """Finish the check if enough peers have replied, and return the integrity of this node's state."""
@@ -219,7 +224,7 @@ class StartupCheck:
                 f"Waiting for: {', '.join(silent)}"
             )
         return (
-            "this node has just started, and serves no requests until a majority of the members "
+            "this node has just started, and serves no strong requests until a majority of the members "
             f"({majority(len(members))} of {len(members)}, itself included) has confirmed that it has lost no state. "
             f"Waiting for: {', '.join(silent)}"
         )

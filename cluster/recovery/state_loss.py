@@ -53,6 +53,8 @@ from kvstore.cluster.runtime.traffic import TrafficMeter
 
 PERSIST_CHECK_S = 1.0
 """How often a node checks whether to save what it remembers about its peers' data directories and commit counts."""
+ALONE_AFTER_S = 1.0
+"""How long a restarted node waits for its startup check before it serves weak requests without that check."""
 _BOOT_BITS = 63
 log = structlog.get_logger()
 
@@ -151,12 +153,18 @@ class StateLossDetector:
     def start(self) -> None:
         """Start the background tasks, and start a recovery if this node is already known to have lost state."""
         self._tasks.spawn(self._persist_peers_periodically(), "store the peer history")
+        if self.startup_check.is_own_directory:
+            self._tasks.spawn(self._trust_own_data_later(), "serve weak requests without a majority")
         self._tasks.spawn(self.quarantine.run(), "recover corrupt keys")
         self._tasks.spawn(self.scrubber.run(), "scrub")
         if self.startup_check.integrity is StateIntegrity.LOST:
             self._begin_recovery()
         else:
             self._apply_integrity(self.startup_check.evaluate())
+
+    async def _trust_own_data_later(self) -> None:
+        await asyncio.sleep(ALONE_AFTER_S)
+        self._health.trusts_own_data = True
 
     # -- heartbeats --------------------------------------------------------------------------------------------
 

@@ -74,7 +74,7 @@ class Replica:
         self._cache = self.states.cache
         self._loader = RecordLoader(engine, self.states, tasks, self.handle)
         self.weak_accepts = [0] * states.trees.partitions
-        """For each partition, the number of writes at a weak consistency level that this replica has received."""
+        """For each partition, the number of weak writes that this replica has received directly, and not as merges."""
         self.partitions = PartitionOperations(engine, clock, self.states, self._loader)
         self.restorer = StateRestorer(engine, tasks, self.states, self._loader, self.barriers, self._acceptor)
 
@@ -147,7 +147,7 @@ class Replica:
                     continue
                 if ballot > highest:  # noqa: PLR1730 - calling max() for each key takes several times as long
                     highest = ballot
-                if record.weak:
+                if record.weak and record.ballot == record.version:
                     self.weak_accepts[self._trees.partition_of(key)] += 1
                 before = entry.state
                 decision = decide(before, accept)
@@ -284,6 +284,18 @@ class Replica:
             return entry.state
         return ReplicaState() if self._cache.key_filter.is_new(key) else None
 
+    def read_unverified(self, key: bytes, on_state: Callable[[ReplicaState | None], None]) -> None:
+        """Pass the key's stored state, or None if it cannot be read, to a weak read of a node that is not verified."""
+
+        def on_loaded() -> None:
+            on_state(self.peek_committed(key))
+            self.states.shrink()
+
+        if self._loader.entries_of([key])[0] is None:
+            self._loader.load_keys([key], on_loaded)
+        else:
+            on_loaded()
+
     def peek_committed(self, key: bytes) -> ReplicaState | None:
         """Return the key's cached state if it is also on disk, so that a read may return it at once, or else None."""
         entry = self._cache.get(key)
@@ -299,7 +311,7 @@ class Replica:
             return Unhealthy("Invalid ballot: it is more than a year ahead, so the proposer's clock is wrong")
         self._clock.absorb(highest)
         if type(request) is Accept:
-            if request.record.weak:
+            if request.record.weak and request.record.ballot == request.record.version:
                 self.weak_accepts[self._trees.partition_of(request.key)] += 1
             decision = self._accept_function()(state, request)
         else:

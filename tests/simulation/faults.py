@@ -28,7 +28,7 @@ from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import StrongRead
-from kvstore.cluster.protocol.writes import retries
+from kvstore.cluster.protocol.writes import retries, witness
 from kvstore.cluster.protocol.writes.proposer import Proposer
 from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
@@ -37,6 +37,7 @@ from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
+from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import NONE
@@ -261,6 +262,21 @@ MUTANTS = (
         "A write is reported as not applied, and then read.",
         lambda: [patch.object(ForwardedWrites, "_report_unknown", mutant_patches.report_unknown_as_not_applied)],
         replace(PARTITIONED, batches=0.5),
+    ),
+    Mutant(
+        "early-reply-without-witness",
+        "A coordinator uses an early reply only once its witness has accepted the same ballot.",
+        "A write that only the primary has accepted is acknowledged.",
+        lambda: [patch.object(witness, "confirms", lambda reply, ballot: True)],
+        replace(DUELING_PROPOSERS, delay_s=0.02, timeout_s=1.0),
+    ),
+    Mutant(
+        "deferred-write-not-stored",
+        "A deferred write is on its coordinator's disk before it is acknowledged.",
+        "A weak write whose merge fails is lost.",
+        lambda: [patch.object(KeyStates, "store_displaced", lambda self, key, record, on_durable: on_durable())],
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.defer_at_a_cut_off_node,
     ),
     Mutant(
         "displaced-write-forgotten",

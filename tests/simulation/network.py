@@ -411,6 +411,9 @@ class SimulatedTransport:
     def is_alive(self, node_id: int) -> bool:
         return node_id in self._alive
 
+    def is_quiet(self, node_id: int) -> bool:
+        return self._detector.is_quiet(node_id, self.clock.monotonic_s())
+
     def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         if not self.process.is_clone:
             self._network.on_replica_request(request)

@@ -102,6 +102,18 @@ async def displace_the_only_copy(world: SimulatedWorld) -> None:
     await read_back
 
 
+async def defer_at_a_cut_off_node(world: SimulatedWorld) -> None:
+    """Write weakly over a strong write at a node that was just cut off, and kill that node. Use SLOW_ANTI_ENTROPY."""
+    operator = Operator(world, "operator", 0)
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    await operator.write("strong", 0, "k0", "strong")
+    await asyncio.sleep(WITHIN_S / 10)
+    host = world.topology.replicas_of(b"k0")[0]
+    world.network.isolate(host)
+    await operator.write("deferred", host, "k0", "deferred", level=Level.WEAK)
+    world.machines[host].kill("before the merge has reached a majority")
+
+
 async def replace_the_only_copy(world: SimulatedWorld) -> None:
     """Overwrite a key with a weak write that reaches only n2, and then replace n2. Use ONE_SPARE."""
     operator = Operator(world, "operator", 0)

@@ -17,6 +17,8 @@ QUICK = (
     "old-folder-asks-only-a-majority",
     "copy-taken-for-its-node",
     "expiry-not-settled",
+    "early-reply-without-witness",
+    "deferred-write-not-stored",
     "displaced-write-forgotten",
     "touch-supersedes-weak-write",
     "edit-supersedes-pending-weak-write",

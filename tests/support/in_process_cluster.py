@@ -178,6 +178,9 @@ class FakeTransport:
     def is_alive(self, node_id: int) -> bool:
         return node_id == self._node_id or node_id not in self._network.down
 
+    def is_quiet(self, node_id: int) -> bool:
+        return not self.is_alive(node_id)
+
     def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         if node_id == self._node_id:
             self._network.nodes[node_id].on_request(request, 0, on_reply, node_id)

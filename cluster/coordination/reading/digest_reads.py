@@ -78,7 +78,8 @@ class _DigestReadCall(HasDeadline):
         """Ask the replica for the ballot of each key's record, to compare with this node's records."""
         context = self._context
         first_deadline_s = min(read.deadline_s for read, _ in self.reads)
-        self.slow_after_s = min(context.clock.monotonic_s() + SLOW_REPLICA_S, first_deadline_s)
+        wait_s = SLOW_REPLICA_S + context.peer_health.distances.round_trip_s(node_id)
+        self.slow_after_s = min(context.clock.monotonic_s() + wait_s, first_deadline_s)
         context.deadlines.add(self)
         context.transport.send(node_id, context.for_epoch(self.epoch, DigestRead(self.keys)), self._on_reply)
 

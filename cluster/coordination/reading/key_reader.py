@@ -8,7 +8,7 @@ protocol/reader.py has the algorithms, and digest_reads.py has the fast path of 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import assert_never
 
@@ -20,6 +20,7 @@ from kvstore.cluster.coordination.reading.digest_reads import DigestReads
 from kvstore.cluster.coordination.reading.read_repair import ReadRepair
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
 from kvstore.cluster.model.intents import intent_of, txn_record_of
 from kvstore.cluster.model.requests import (
@@ -38,7 +39,7 @@ from kvstore.cluster.runtime import tasks
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
-from kvstore.storage.record import INTENT_TYPE, Record, is_intent
+from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
 
 READ_BACK_TIMEOUT_S = 5.0
 """The timeout of the background check that a weak read starts when it finds a key locked by a transaction."""
@@ -50,8 +51,11 @@ OUTCOME_LOOKUP_S = 0.25
 class KeyReader:
     """Chooses the replicas for each read of a single key, and turns their replies into the read's outcome."""
 
-    def __init__(self, services: NodeServices, submit: Submit) -> None:
-        """Create the reader. `submit` is the function that sends a proposal to the primary of its key."""
+    def __init__(self, services: NodeServices, submit: Submit, deferred: Mapping[bytes, Record]) -> None:
+        """Create the reader. `submit` sends a proposal to its key's primary, and `deferred` has the deferred writes."""
+        self._deferred = deferred
+        self._health = services.health
+        self._distances = services.context.peer_health.distances
         self.context = services.context
         self.own_id = services.node_id
         self._replica = services.replica
@@ -68,8 +72,13 @@ class KeyReader:
         self.begin_read(request, partial(tasks.set_result_once, outcome))
         return await outcome
 
-    def begin_read(self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]) -> None:
+    def begin_read(
+        self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None], *, with_deferred: bool = True
+    ) -> None:
         """Start reading a key. `on_outcome` is called exactly once, possibly before this method returns."""
+        if self._deferred and with_deferred and (deferred := self._deferred.get(request.key)) is not None:
+            self._read_with_deferred(request, deferred, on_outcome)
+            return
         topology = self._topology()
         partition = partition_of(request.key, topology.partitions)
         node_ids = topology.replica_ids[partition]
@@ -86,6 +95,9 @@ class KeyReader:
                 return
         alive = self._preferred_replicas(node_ids)
         if votes(alive) < request.needed:
+            if one_is_enough and own_id in node_ids and self._health.serves_weak_alone:
+                self._replica.read_unverified(request.key, partial(self._on_unverified_state, request, on_outcome))
+                return
             on_outcome(ReplicasUnavailable(request.needed, votes(alive), topology.names(alive)))
             return
         if votes is not len:
@@ -100,6 +112,39 @@ class KeyReader:
                 self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch)
                 return
         read.start()
+
+    def _read_with_deferred(
+        self, request: ReadRequest, deferred: Record, on_outcome: Callable[[ReadOutcome], None]
+    ) -> None:
+        """Read a key whose latest weak write through this node may not have reached the replicas yet.
+
+        A weak read returns that write unless a replica has a newer one. A strong read first waits for its merge.
+        """
+        now_s = self.context.clock.monotonic_s
+        deadline_s = now_s() + request.timeout_s
+
+        def on_merged(_: ChangeOutcome) -> None:
+            self.begin_read(replace(request, timeout_s=deadline_s - now_s()), on_outcome, with_deferred=False)
+
+        def on_read(found: ReadOutcome) -> None:
+            if isinstance(found, ReadOk) and not (found.record and Merge(deferred).is_superseded_by(found.record)):
+                found = replace(found, record=self.visible_record(request.key, deferred))
+            on_outcome(found)
+
+        if request.level is Level.STRONG:
+            merge_by_s = deadline_s - request.timeout_s / 2
+            self._submit(request.key, Merge(deferred), self._topology().majority, merge_by_s, on_merged)
+        else:
+            self.begin_read(request, on_read, with_deferred=False)
+
+    def _on_unverified_state(
+        self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None], state: ReplicaState | None
+    ) -> None:
+        if state is None:
+            on_outcome(ReplicasUnavailable(request.needed, 0, ()))
+        else:
+            names = self._topology().names((self.own_id,))
+            self.finish_weak_read(request, state.record, names, request.timeout_s, on_outcome)
 
     def finish_weak_read(
         self,
@@ -152,7 +197,7 @@ class KeyReader:
             self._submit(key, change, majority, deadline_s, lambda _: self._reading_back.discard(key))
 
     def _preferred_replicas(self, node_ids: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the readable replicas, with this node first and the others in round-robin order to share the load."""
+        """Return the readable replicas, nearest first. Those at the same distance take turns, to share the load."""
         own_id = self.own_id
         is_readable = self._is_readable
         others = [node_id for node_id in node_ids if node_id != own_id and is_readable(node_id)]
@@ -160,6 +205,8 @@ class KeyReader:
             self._rotation += 1
             offset = self._rotation % len(others)
             others = others[offset:] + others[:offset]
+            if self._distances.far:
+                others.sort(key=self._distances.rank)
         return (own_id, *others) if own_id in node_ids and is_readable(own_id) else tuple(others)
 
 

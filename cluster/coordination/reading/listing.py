@@ -3,7 +3,7 @@
 A page is built from the blocks that range_reader.py returns. At the strong level, a key on whose ballot a majority
 agrees is listed as a strong read would return it. At the weak and eventual levels, the newest record is listed.
 A key that a block leaves undecided gets its own read at the same level: its replicas differ, a transaction has locked
-it, or its value has expired.
+it, its value has expired, or this node has a deferred write of it.
 
 The strong read of an expired value commits a tombstone, so that a node with a slower clock cannot show the value again.
 That would take too long for a large number of expired values, so a page skips those. It first makes the other nodes'
@@ -16,7 +16,7 @@ internal keys unless its prefix begins with NUL.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -42,6 +42,7 @@ from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeQuery, key_of, row_of
+from kvstore.storage.record import Record
 
 TIMEOUT_FRACTION = 0.5
 """A page reads no further block after this fraction of its timeout. It is returned as it is, with a cursor."""
@@ -77,15 +78,29 @@ class _PageRead:
         return self.request.level is Level.STRONG
 
 
+def _leave_undecided(block: MergedBlock, keys: KeyRange, sizes: Mapping[bytes, int]) -> None:
+    """Make the keys in `sizes` undecided, as far as the block covers them."""
+    if sizes:
+        covered = keys if block.last is None else keys.through(block.last)
+        block.undecided = block.undecided | {key: size for key, size in sizes.items() if key in covered}
+        block.rows = [row for row in block.rows if row.key not in sizes]
+        block.count = len(block.rows)
+
+
 class KeyLister:
     def __init__(
-        self, services: NodeServices, read: ReadFunction, announce_expiry: Callable[[int], Awaitable[None]]
+        self,
+        services: NodeServices,
+        read: ReadFunction,
+        announce_expiry: Callable[[int], Awaitable[None]],
+        deferred: Mapping[bytes, Record],
     ) -> None:
         """Create the lister. `announce_expiry(ms)` returns once the live members know that this time has passed."""
         self._context = services.context
         self._read = read
         self._topology = services.topology
-        self._ranges = RangeReader(services.context, services.node_id)
+        self._ranges = RangeReader(services)
+        self._deferred = deferred
         self._announce_expiry = announce_expiry
 
     async def page(self, request: ListRequest) -> ListOutcome:
@@ -125,6 +140,10 @@ class KeyLister:
         may_skip_expired = True
         while True:
             query = self._next_query(read)
+            deferred = {key: len(record.value or b"") for key, record in self._deferred.items() if key in query.keys}
+            if deferred and not query.wants_rows:  # A count does not show whether it includes these keys.
+                read.page.wants_rows = True
+                query = self._next_query(read)
             block = await self._ranges.read(
                 read.topology, query, read.request.needed, read.deadline_s, is_strong=read.is_strong
             )
@@ -139,6 +158,7 @@ class KeyLister:
             elif len(block.undecided) > READS_PER_BLOCK_MAX and not query.wants_rows:
                 read.page.wants_rows = True  # Only a block with rows can be cut short.
             else:
+                _leave_undecided(block, query.keys, deferred)
                 failure = await self._decide(block, query.keys, read.request, read.deadline_s)
                 return block if failure is None else failure
 

@@ -13,7 +13,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, ProtocolContext
+from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
 from kvstore.cluster.coordination.reading import legacy_scans
 from kvstore.cluster.coordination.reading.range_comparison import (
     Blocks,
@@ -24,6 +24,7 @@ from kvstore.cluster.coordination.reading.range_comparison import (
     merge_by_key,
     votes_below_quorum,
 )
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
@@ -92,9 +93,10 @@ async def read_aligned(ask: Ask, quorums: Quorums, query: RangeQuery) -> tuple[B
 class RangeReader:
     """Reads blocks of key ranges for the requests that this node coordinates."""
 
-    def __init__(self, context: ProtocolContext, own_id: int) -> None:
-        self._context = context
-        self._own_id = own_id
+    def __init__(self, services: NodeServices) -> None:
+        self._services = services
+        self._context = context = services.context
+        self._own_id = services.node_id
         self._now_s = context.clock.monotonic_s
         self._avoided_until_s: dict[int, float] = {}
         self._watermarks: tuple[int, ...] = ()
@@ -109,7 +111,8 @@ class RangeReader:
         """Return the first part of the query's range, as `needed` replicas of each partition report it."""
         alive = self._context.peer_health.readable(topology.by_node_id)
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
-            return ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
+            own = None if is_strong else await self._read_unverified(topology, query, needed)
+            return own or ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
         if self._epoch != topology.epoch:
             self._epoch = topology.epoch
             self._watermarks = self._digest_watermarks = ()
@@ -133,6 +136,16 @@ class RangeReader:
         merged, outvoted = merge_by_key(blocks, topology, query, is_strong=is_strong)
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
+
+    async def _read_unverified(self, topology: Topology, query: RangeQuery, needed: int) -> MergedBlock | None:
+        """Return this node's own block if it serves weak requests before it is verified, and has all the keys."""
+        own = (self._own_id,)
+        if not self._services.health.serves_weak_alone or votes_below_quorum(topology, own, needed) is not None:
+            return None
+        reply = await self._services.replica.read_range(query)
+        if not isinstance(reply, RangeReply):
+            return None
+        return merge_by_digest({self._own_id: reply.block}, [own], query.keys, reply.block.last)
 
     def _choose(self, topology: Topology, capable: list[int], needed: int, needs_all: bool) -> Quorums | None:
         """Choose the nodes whose digests are compared. With `needs_all`, add all others that are not being avoided.
@@ -160,8 +173,9 @@ class RangeReader:
         return self._context.peer_health.supports_protocol(node_id, RANGE_PROTOCOL)
 
     def _in_order_of_preference(self, node_ids: list[int]) -> list[int]:
-        """Sort the nodes so that this one is first and its successors by id follow, but avoided nodes come last."""
-        return sorted(node_ids, key=lambda node_id: (self._is_avoided(node_id), node_id < self._own_id, node_id))
+        """Sort the nodes by distance, and then by id beginning with this node's. Avoided nodes come last."""
+        rank = self._context.peer_health.distances.rank
+        return sorted(node_ids, key=lambda node: (self._is_avoided(node), rank(node), node < self._own_id, node))
 
     def _is_avoided(self, node_id: int) -> bool:
         return node_id in self._avoided_until_s and self._now_s() < self._avoided_until_s[node_id]

@@ -74,13 +74,13 @@ class ValueSizes:
         first: defaultdict[int, list[bytes]] = defaultdict(list)
         spare: defaultdict[int, list[bytes]] = defaultdict(list)
         count = topology.majority if quorum else 1
+        peer_health = services.context.peer_health
         keys_by_replicas: defaultdict[tuple[int, ...], list[bytes]] = defaultdict(list)
         for key, replicas in zip(keys, topology.replicas_of_each(keys), strict=True):
             keys_by_replicas[replicas].append(key)
         for replicas, group in keys_by_replicas.items():
-            node_ids = sorted(
-                services.context.peer_health.readable(replicas), key=lambda node_id: node_id != services.node_id
-            )
+            node_ids = peer_health.readable(replicas)
+            node_ids.sort(key=lambda node_id: (node_id != services.node_id, peer_health.distances.rank(node_id)))
             for rank, node_id in enumerate(node_ids):
                 (first if rank < count else spare)[node_id].extend(group)
         pending = {self._queue(node_id, group, timeout_s): group for node_id, group in first.items()}

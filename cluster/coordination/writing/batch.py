@@ -11,10 +11,12 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages.replication import Change
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.storage.ballot import NONE
 
 OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]
 """A callback that receives (index in the batch, outcome) pairs as the writes of a batch finish.
@@ -22,6 +24,14 @@ OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]
 The callback may be called several times, and receives each index exactly once. The outcome is a ChangeOutcome, or a
 ComputeResult for a Compute.
 """
+
+
+class Witness(msgspec.Struct, frozen=True):
+    """A distant coordinator's request for an early reply (coordination/early_replies.py)."""
+
+    node_id: int
+    reply_early: Callable[[int, int, Any], None]
+    """Called with the ballot, the epoch and the outcome, once the primary's own replica has accepted the write."""
 
 
 class ChangeBatch(msgspec.Struct, eq=False):
@@ -40,6 +50,11 @@ class ChangeBatch(msgspec.Struct, eq=False):
     is_coalesced: bool = False
     """True if the batch is several writes of one key that were combined into one proposal (coalescing.py). Their
     versions are derived from the proposal's ballot, so the batch must not be queued again under another ballot.
+    """
+    witness: Witness | None = None
+    above: int = NONE
+    """A version that the writes must supersede, although it may belong to a weak write that the primary has not seen.
+    A ballot that was prepared before that write would be too low.
     """
 
     @property
@@ -80,7 +95,7 @@ class PendingWrite(msgspec.Struct, eq=False):
         batch = self.batch
         on_outcomes = partial(report_single, on_outcome)
         changes = (batch.changes[self.index],)
-        return ChangeBatch(changes, batch.needed, self.deadline_s, on_outcomes, redirects=batch.redirects)
+        return replace(batch, changes=changes, deadline_s=self.deadline_s, on_outcomes=on_outcomes, is_coalesced=False)
 
 
 def batch_of_one(

@@ -71,6 +71,7 @@ class WeakWriteAnnouncer:
     def __init__(self, context: ProtocolContext, partitions: int) -> None:
         self._context = context
         self._valid_until_s = [float("-inf")] * partitions
+        self._last_deferred_s = [float("-inf")] * partitions
 
     def renew(self, partition: int) -> bool:
         """Return True if the partition's primary still expects weak writes from this node, and extend that period if
@@ -81,6 +82,17 @@ class WeakWriteAnnouncer:
             return False
         self._valid_until_s[partition] = now_s + ANNOUNCEMENT_VALID_S
         return True
+
+    def announce_if_frequent(self, partition: int, primary: int, accept: Accept) -> None:
+        """Announce a deferred write in the background, if it closely follows another one in the partition.
+
+        An announcement spares later weak writes their merge, but makes strong puts prepare. It pays off only for a node
+        that keeps writing.
+        """
+        now_s = self._context.clock.monotonic_s()
+        if now_s < self._last_deferred_s[partition] + ANNOUNCEMENT_VALID_S:
+            self._context.ballots.when_durable(lambda: self.announce(partition, primary, accept, lambda _: None))
+        self._last_deferred_s[partition] = now_s
 
     def announce(self, partition: int, primary: int, accept: Accept, proceed: Callable[[PeerResult], None]) -> None:
         """Send a weak write to the primary's replica only, and call `proceed` once with the reply or on a timeout."""

@@ -3,22 +3,26 @@
 A displaced write is a weak write that a strong proposal pushed out of a replica, or that a replica rejected. The write
 stays on this node's disk until its key has committed that write or a newer one. It is re-proposed as a Merge change
 (model/changes.py) under its original version, so any number of nodes can retry it any number of times.
+
+A deferred write is a displaced write that this node has acknowledged although no replica may have it. Its merge starts
+at once, and this node's reads show it until then.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.cluster.coordination.hints import stored_size
+from kvstore.cluster.coordination.hints import is_superseded_from_elsewhere, stored_size
 from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 
@@ -28,10 +32,16 @@ superseded by the strong write that competed with it, and the pause gives that s
 """
 CONCURRENT_MERGES_MAX = 16
 """The limit on weak writes that are re-proposed at once, so that a large backlog does not crowd out client requests."""
+DEFERRED_MERGES_MAX = 1_024
+"""While this many keys are being merged, no more writes are deferred. Clients then wait for the merges, so they cannot
+write faster than the cluster merges.
+"""
 MERGE_TIMEOUT_S = 5.0
 """The timeout for re-proposing one weak write that a replica rejected or overwrote. After a timeout it is retried
 later.
 """
+
+OnMerged = Callable[[WriteOk], None]
 
 
 class DisplacedWrites:
@@ -43,10 +53,17 @@ class DisplacedWrites:
         """`on_added` is called with the partition and version of each write that is added."""
         self._context = services.context
         self._topology = services.topology
+        self._services = services
         self._delete_from_disk = services.commits.drop_displaced
         self.on_added = on_added
         self._records: dict[bytes, dict[int, Record]] = {}
-        self._in_flight: set[bytes] = set()
+        self.deferred: dict[bytes, Record] = {}
+        """The newest deferred write of each key that has one."""
+        self.superseded = 0
+        """The number of deferred writes that a write from elsewhere has superseded, since this node started."""
+        self._in_flight = Counter[bytes]()
+        """The number of running proposals for each key that has any."""
+        self._retrying: set[bytes] = set()
         self._queue: deque[bytes] = deque()
         self._failures_left = CONCURRENT_MERGES_MAX
         self._versions = PendingVersions()
@@ -81,6 +98,47 @@ class DisplacedWrites:
         self.size_bytes += stored_size(key, record)
         call_safely(self.on_added, partition, record.version)
 
+    def add_stored(self, key: bytes, record: Record) -> None:
+        """Add a write that was found on disk at startup. If this node coordinated it, it may be a deferred write."""
+        self.add(key, record)
+        if node_id_of(record.version) == self._services.node_id:
+            self._mark_deferred(key, record)
+
+    @property
+    def has_merge_capacity(self) -> bool:
+        return len(self._in_flight) < DEFERRED_MERGES_MAX
+
+    def defer(self, key: bytes, record: Record, on_stored: Callable[[], None], on_merged: OnMerged) -> None:
+        """Store a weak write on disk, and merge it at the same time. Either callback allows it to be acknowledged.
+
+        The merge is sent first, so that the key's primary gets it before the client's next write.
+        """
+
+        def on_durable() -> None:
+            self._mark_deferred(key, record)
+            self._remove_up_to(key, record.version - 1)
+            on_stored()
+
+        self._services.replica.states.store_displaced(key, record, on_durable)
+        self._merge(key, record, on_merged)
+
+    def _mark_deferred(self, key: bytes, record: Record) -> None:
+        if record.version in self._records.get(key, ()) and record.version >= self.deferred.get(key, record).version:
+            self.deferred[key] = record
+
+    def _is_deferred(self, key: bytes, record: Record) -> bool:
+        return key in self.deferred and self.deferred[key].version == record.version
+
+    def merge_if_waiting(self, key: bytes) -> None:
+        """Merge the key's deferred write now, if it has one that is waiting for its next attempt."""
+        if key in self.deferred and key not in self._in_flight:
+            self._merge(key, self.deferred[key])
+
+    def oldest_age_s(self, now_ms: int) -> float:
+        """Return the age in seconds of the oldest write that waits to be re-proposed, or 0 if none waits."""
+        oldest = min(filter(None, map(self._versions.oldest, range(self._topology().partitions))), default=None)
+        return 0.0 if oldest is None else max(now_ms - unix_ms_of(oldest), 0) / 1000
+
     async def run(self) -> None:
         """Re-propose the stored weak writes in a loop until cancelled. A slow primary delays only its own keys."""
         while True:
@@ -94,49 +152,80 @@ class DisplacedWrites:
         """Start re-proposing weak writes, up to the concurrency limit. After too many failures, the rest wait for
         later.
         """
-        while self._queue and self._failures_left > 0 and len(self._in_flight) < CONCURRENT_MERGES_MAX:
+        while self._queue and self._failures_left > 0 and len(self._retrying) < CONCURRENT_MERGES_MAX:
             key = self._queue.popleft()
             if key in self._records and key not in self._in_flight:
-                call_safely(self._merge, key)
+                call_safely(self._retry, key)
 
-    def _merge(self, key: bytes) -> None:
+    def _retry(self, key: bytes) -> None:
         """Re-propose the newest of the weak writes that are stored for a key. That write supersedes the older ones."""
-        record = max(self._records[key].values(), key=lambda record: record.version)
         # Move the key to the end, so that keys whose primary does not reply cannot block the others forever.
-        self._records[key] = self._records.pop(key)
-        self._propose(key, Merge(record), partial(self._on_merge_outcome, key, record.version))
+        records = self._records[key] = self._records.pop(key)
+        self._retrying.add(key)
+        self._merge(key, records[max(records)])
+
+    def _merge(self, key: bytes, record: Record, on_merged: OnMerged | None = None) -> None:
+        self._propose(key, Merge(record), partial(self._on_merge_outcome, key, record, on_merged))
 
     def _propose(self, key: bytes, change: Change, on_outcome: Callable[[ChangeOutcome], None]) -> None:
         deadline_s = self._context.clock.monotonic_s() + MERGE_TIMEOUT_S
-        self._in_flight.add(key)
+        self._in_flight[key] += 1
         try:
             self._context.submit(key, change, self._topology().majority, deadline_s, on_outcome)
         except BaseException:
-            self._in_flight.discard(key)
-            self._failures_left -= 1
+            self._finish(key, None)
             raise
 
-    def _on_merge_outcome(self, key: bytes, version: int, outcome: ChangeOutcome) -> None:
-        if isinstance(outcome, WriteOk | ReadBackResult):
-            self._remove_up_to(key, version)
+    def _on_merge_outcome(self, key: bytes, record: Record, on_merged: OnMerged | None, outcome: ChangeOutcome) -> None:
+        if not isinstance(outcome, WriteOk | ReadBackResult):
+            self._finish(key, None)
+            return
+        committed = outcome.record if isinstance(outcome, ReadBackResult) else None
+        # If a majority already had the write, nothing was proposed, and the replica that rejected it still lacks it.
+        if (committed is not None and committed.version == record.version) or self._would_vanish(key, record, outcome):
+            self._propose(key, FORCED_READ_BACK, partial(self._on_repaired, key, record.version))
+            self._finish(key, NONE)
         else:
-            self._failures_left -= 1
-        if isinstance(outcome, ReadBackResult) and outcome.record is not None and outcome.record.version == version:
-            # A majority already had the write, so nothing was proposed and the replica that rejected it still lacks it.
-            self._propose(key, FORCED_READ_BACK, partial(self._finish, key))
-        else:
-            self._finish(key, outcome)
+            if committed is not None and self._is_deferred(key, record):
+                self.superseded += is_superseded_from_elsewhere(record.version, committed.value_version, committed.weak)
+            self._finish(key, record.version)
+        if on_merged is not None and isinstance(outcome, WriteOk):
+            on_merged(outcome)
 
-    def _finish(self, key: bytes, outcome: ChangeOutcome) -> None:
-        self._in_flight.discard(key)
-        # Defer the next merges, because this callback may run before submit() returns.
-        asyncio.get_running_loop().call_soon(self._start_merges)
+    def _would_vanish(self, key: bytes, record: Record, outcome: WriteOk | ReadBackResult) -> bool:
+        """Return True if this node's weak reads show a merged write only because it is still stored as deferred."""
+        services = self._services
+        topology = self._topology()
+        if not self._is_deferred(key, record) or services.health.flags:
+            return False
+        if services.node_id not in topology.replicas_of(key) or topology.name_of(services.node_id) in outcome.replicas:
+            return False
+        state = services.replica.peek(key)
+        return state is None or state.version < record.version
+
+    def _on_repaired(self, key: bytes, version: int, outcome: ChangeOutcome) -> None:
+        self._finish(key, version if isinstance(outcome, ReadBackResult) else None)
+
+    def _finish(self, key: bytes, delivered: int | None) -> None:
+        """End a proposal. `delivered` is the version up to which the key's writes are done, or None after a failure."""
+        if delivered is not None:
+            self._remove_up_to(key, delivered)
+        elif key in self._retrying:
+            self._failures_left -= 1
+        self._in_flight[key] -= 1
+        if not self._in_flight[key]:
+            del self._in_flight[key]
+            self._retrying.discard(key)
+            if self._queue:  # Defer the next merges, because this callback may run before submit() returns.
+                asyncio.get_running_loop().call_soon(self._start_merges)
 
     def _remove_up_to(self, key: bytes, version: int) -> None:
         """Delete the key's weak writes up to `version` from the retry list, once that version or a newer one is
         committed.
         """
-        records = self._records[key]
+        if key in self.deferred and self.deferred[key].version <= version:
+            del self.deferred[key]
+        records = self._records.get(key, {})
         partition = self._partition_of(key)
         for old in [old for old in records if old <= version]:
             self._count -= 1
@@ -144,7 +233,7 @@ class DisplacedWrites:
             self._versions.remove(partition, (key, old))
             self._delete_from_disk(key, old)
         if not records:
-            del self._records[key]
+            self._records.pop(key, None)
 
     def _partition_of(self, key: bytes) -> int:
         return partition_of(key, self._topology().partitions)

@@ -3,7 +3,7 @@
 Each write has exactly one proposer. A put that may have reached a node is never sent again, to that node or another,
 because a paused primary could wake up and apply it a second time. A write moves on to the next replica only if the
 first certainly did not take it, or if applying it twice has no effect. The coordinator stops waiting for a primary as
-soon as that node seems to be down.
+soon as that node seems to be down. A retry-safe write moves on sooner, once the primary has missed one heartbeat.
 
 The primary rejects a write, without starting it, if the write's deadline has passed or cannot be met. By the deadline
 the coordinator has reported an unknown outcome, and applying the write later would surprise the client.
@@ -19,9 +19,11 @@ from msgspec.structs import replace
 
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, SLOW_REPLICA_S, HasDeadline, ProtocolContext
+from kvstore.cluster.coordination.early_replies import choose_witness, with_witness
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import ChangeBatch
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, Witness
 from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
 from kvstore.cluster.model.intents import TransactionStep, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
@@ -30,6 +32,7 @@ from kvstore.cluster.protocol.disk_full import change_needs_disk_space
 from kvstore.cluster.protocol.messages.replication import (
     Change,
     ChangeOutcome,
+    EarlyReply,
     Forward,
     ForwardMany,
     ForwardManyReply,
@@ -54,9 +57,16 @@ class ForwardedWrites(HasDeadline):
     """
 
     def __init__(
-        self, context: ProtocolContext, batch: ChangeBatch, indexes: Sequence[int], resubmit: Resubmit
+        self,
+        context: ProtocolContext,
+        topology: Topology,
+        batch: ChangeBatch,
+        indexes: Sequence[int],
+        resubmit: Resubmit,
     ) -> None:
         self._context = context
+        self._topology = topology
+        self._was_quiet = False
         self._batch = batch
         self._resubmit = resubmit
         self.deadline_s = batch.deadline_s
@@ -75,15 +85,17 @@ class ForwardedWrites(HasDeadline):
         context.deadlines.add(self)
         budget_ms = int((batch.deadline_s - context.clock.monotonic_s()) * BUDGET_SHARE * 1000)
         changes = cast("list[tuple[bytes, PutChange]]", [batch.changes[index] for index in self._waiting.values()])
-        request: Forward | ForwardMany
         if len(changes) == 1:
-            if request_id_of(changes[0][1]) is not None and not context.peer_health.keeps_request_logs(primary):
+            key, change = changes[0]
+            if request_id_of(change) is not None and not context.peer_health.keeps_request_logs(primary):
                 self._try_next_node(batch)  # An older release would apply the write without logging its id.
                 return
-            request = Forward(*changes[0], batch.needed, budget_ms, batch.redirects)
+            is_client_write = isinstance(change, PutChange | AtomicOperation)
+            witness_id = choose_witness(context, self._topology, key, primary) if is_client_write else None
+            request = Forward(key, change, batch.needed, budget_ms, batch.redirects, witness_id, batch.above)
+            context.transport.send(primary, request, with_witness(context, key, witness_id, self._on_reply))
         else:  # A batch of several changes contains only puts.
-            request = ForwardMany(changes, batch.needed, budget_ms)
-        context.transport.send(primary, request, self._on_reply)
+            context.transport.send(primary, ForwardMany(changes, batch.needed, budget_ms), self._on_reply)
 
     def expire(self, now_s: float) -> None:
         """Report an unknown outcome for the forwarded writes that got no reply before the deadline."""
@@ -91,8 +103,18 @@ class ForwardedWrites(HasDeadline):
 
     def on_slow_replicas(self) -> None:
         """Stop waiting if the primary seems to be down. A primary that is only slow is still awaited."""
-        if not self._context.transport.is_alive(self._primary):
+        transport = self._context.transport
+        # One check is not enough: after a stall of this node, the primary's messages may not have been read yet.
+        was_quiet, self._was_quiet = self._was_quiet, transport.is_quiet(self._primary)
+        if not transport.is_alive(self._primary) or (was_quiet and self._was_quiet and self._may_fail_over()):
             self._on_primary_lost()
+
+    def _may_fail_over(self) -> bool:
+        """Return True if the write is retry-safe, and the other replicas are enough to take it."""
+        key, change = self._batch.changes[next(iter(self._waiting.values()))]
+        others = set(self._context.peer_health.writable(self._topology.replicas_of(key)))
+        others.difference_update(self._rejected_by, (self._primary,))
+        return request_id_of(change) is not None and self._topology.votes_of(key)(others) >= self._batch.needed
 
     def _on_reply(self, node_id: int, reply: PeerResult) -> None:
         if not self._waiting:
@@ -115,9 +137,9 @@ class ForwardedWrites(HasDeadline):
     def _on_primary_lost(self) -> None:
         """Handle forwarded writes that an unreachable primary may have applied already, or may still apply."""
         _, change = self._batch.changes[next(iter(self._waiting.values()))]
-        if isinstance(change, PutChange | AtomicOperation):
+        if isinstance(change, PutChange | AtomicOperation) and not self._may_fail_over():
             self._report_unknown(self._finish())
-        elif isinstance(change, Merge):
+        elif isinstance(change, PutChange | AtomicOperation | Merge):
             self._try_next_node(replace(self._batch, on_outcomes=partial(_report_in_doubt, self._batch)))
         elif isinstance(change, ReadBack | TransactionStep | Compute):
             self._try_next_node(self._batch)
@@ -150,6 +172,10 @@ def _report_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, ChangeOut
     for index, outcome in outcomes:
         is_rejected = isinstance(outcome, ReplicasUnavailable | NodeOverloaded)
         batch.pending(index).report(_unknown_outcome(batch, index) if is_rejected else outcome)
+
+
+def _send_early_reply(respond: Respond, token: int, ballot: int, epoch: int, outcome: ChangeOutcome) -> None:
+    respond(token, EarlyReply(ballot, epoch, ForwardReply(outcome)))
 
 
 class ForwardHandler:
@@ -203,8 +229,12 @@ class ForwardHandler:
                 ForwardReply(outcomes[0][1]) if is_single else ForwardManyReply(list(outcomes), is_last=not count),
             )
 
-        redirects = forward.hops if isinstance(forward, Forward) else 0
-        batch = ChangeBatch(changes, forward.needed, began_s + remaining_s, on_outcomes, redirects=redirects)
+        batch = ChangeBatch(changes, forward.needed, began_s + remaining_s, on_outcomes)
+        if isinstance(forward, Forward):
+            batch.redirects = forward.hops
+            batch.above = forward.above
+            if forward.witness_id is not None:
+                batch.witness = Witness(forward.witness_id, partial(_send_early_reply, respond, token))
         self._primary.submit(batch, range(count))
 
     def _rejection_reason(self, remaining_s: float, changes: Sequence[tuple[bytes, Change]]) -> str | None:

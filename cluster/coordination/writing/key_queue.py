@@ -15,7 +15,9 @@ from itertools import islice
 
 from kvstore.cluster.coordination.driver import HasDeadline
 from kvstore.cluster.coordination.writing.batch import PendingWrite
+from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.requests import NodeOverloaded
+from kvstore.storage.ballot import NONE
 
 QUEUE_MAX = 1_000
 """The limit on writes that wait for one key. At a few hundred writes per second, more would outlast any timeout."""
@@ -69,6 +71,21 @@ class KeyQueue(HasDeadline):
         self.waiting.append(write)
         self.deadline_s = min(self.deadline_s, write.deadline_s)
 
+    def keep_newer_merge(self, write: PendingWrite) -> bool:
+        """If this write and the last waiting one are both background merges, reject the older one and return True.
+
+        The newer weak write supersedes the older, so weak writes of a hot key cannot fill the queue.
+        """
+        last = self.waiting[-1] if self.waiting else None
+        last_version, version = (_background_merge_version(merge) for merge in (last, write))
+        if last is None or not (last_version and version) or version == last_version:
+            return False
+        if version > last_version:
+            self.waiting.pop()
+            self.join(write)
+        (last if version > last_version else write).report(NodeOverloaded(RETRY_AFTER_S))
+        return True
+
     def put_first(self, writes: list[PendingWrite]) -> None:
         """Add writes to the front of the queue. They must have arrived before the running proposal began."""
         self.waiting.extendleft(reversed(writes))
@@ -93,3 +110,8 @@ class KeyQueue(HasDeadline):
         self.deadline_s = min((write.deadline_s for write in self.waiting), default=float("inf"))
         for write in overdue:
             write.report(NodeOverloaded(RETRY_AFTER_S))
+
+
+def _background_merge_version(write: PendingWrite | None) -> int:
+    change = write and write.change
+    return change.record.version if type(change) is Merge and not change.is_pending else NONE

@@ -43,6 +43,19 @@ def outcome_of(
             assert_never(change)
 
 
+def reply_early(write: PendingWrite, topology: Topology, own_id: int, proposed: Chosen) -> None:
+    """Send a write's coordinator the outcome that holds if its witness, like this node, has accepted the proposal."""
+    witness = write.batch.witness
+    if witness is None or witness.node_id == own_id or witness.node_id not in topology.replicas_of(write.key):
+        return
+    node_ids = (own_id, witness.node_id)
+    if topology.votes_of(write.key)(node_ids) >= max(write.batch.needed, topology.majority):
+        names = topology.names(node_ids)
+        request = retries.request_id_of(write.change)
+        logged = request and retries.logged_outcome(proposed.record, request, names)
+        witness.reply_early(proposed.record.ballot, topology.epoch, logged or outcome_of(write.change, proposed, names))
+
+
 def replicate_and_report(
     context: ProtocolContext, write: PendingWrite, topology: Topology, record: Record, result: Chosen | ChangeRejected
 ) -> None:

@@ -42,11 +42,11 @@ from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
-from kvstore.cluster.coordination.writing.outcomes import outcome_of, replicate_and_report
+from kvstore.cluster.coordination.writing.outcomes import outcome_of, replicate_and_report, reply_early
 from kvstore.cluster.coordination.writing.rounds import TickBatch, split_accepts, vote_counter
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, ComparingPrepareRound, PrepareRound
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import READ_BACK, Compute, ComputeResult, PutChange, ReadBack, is_plain_put
+from kvstore.cluster.model.changes import READ_BACK, Compute, ComputeResult, Merge, PutChange, ReadBack, is_plain_put
 from kvstore.cluster.model.intents import ResolveIntent, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
@@ -62,7 +62,7 @@ from kvstore.storage.record import Record
 BULK_WRITES_MIN = 16
 """In a batch of at least this many writes, a put that skips the prepare asks for no promise of a next ballot.
 
-Such a promise would make a later weak write to the key wait for a majority.
+Such a promise would make a later weak write to the key need a merge.
 """
 KEY_FROM_THE_FUTURE = "the timestamp in the request's idempotency key is ahead of this node's clock"
 PREPARES_MAX = 512
@@ -78,6 +78,7 @@ class Primary:
         self, services: NodeServices, contention: ContentionTracker, rules: FastPathRules, clock_offset_max_s: float
     ) -> None:
         self.context = context = services.context
+        self.own_id = services.node_id
         self.prepared = rules.prepared
         self._topology = topology = services.topology
         self.contention = contention
@@ -101,6 +102,8 @@ class Primary:
         Each write gets exactly one outcome, by its deadline. `from_cas_queue` is True if the write has already waited
         in the compare-and-set queue, so that it must not be queued there again.
         """
+        if batch.above:
+            self.context.ballots.absorb(batch.above)
         changes = batch.changes
         is_new_single = len(indexes) == 1 and not from_cas_queue
         queues = self.queues
@@ -148,6 +151,8 @@ class Primary:
         queue = self.queues[write.key]
         if queue is None:
             queue = self.queues[write.key] = KeyQueue()
+        if type(write.change) is Merge and queue.keep_newer_merge(write):
+            return
         wait_s = queue.excessive_wait_s(self._now_s(), write.deadline_s)
         if wait_s and not blocks_other_writes(write.change):
             self.rejected += 1
@@ -207,7 +212,7 @@ class Primary:
             if available < write.batch.needed:
                 self.finish(write, ReplicasUnavailable(write.batch.needed, available, topology.names(alive)))
                 continue
-            prepared = take_prepared(key, expired_up_to)
+            prepared = take_prepared(key, max(expired_up_to, write.batch.above) if write.batch.above else expired_up_to)
             queue = self.queues[key]
             proposed = write
             accept = None
@@ -388,9 +393,16 @@ class Primary:
         on_decided = partial(self.on_decided, write, topology)
         on_timeout = partial(self._on_timeout, write, proposer)
         node_ids = topology.replicas_of(key)
-        ProtocolDriver(
+        driver = ProtocolDriver(
             self.context, key, steps, node_ids, write.deadline_s, on_decided, on_timeout, topology, votes
-        ).start()
+        )
+        if write.batch.witness is not None:
+            driver.on_accepted = partial(self._on_accepted, write, topology, proposer)
+        driver.start()
+
+    def _on_accepted(self, write: PendingWrite, topology: Topology, proposer: Proposer, node_id: int) -> None:
+        if node_id == self.own_id and proposer.if_chosen is not None:
+            reply_early(write, topology, node_id, proposer.if_chosen)
 
     def on_decided(self, write: PendingWrite, topology: Topology, result: Chosen | ChangeRejected | Uncertain) -> None:
         """Report the result of a write's Paxos run, unless the write must wait for a locked key or more replicas."""

@@ -217,7 +217,8 @@ class Round(HasDeadline, Generic[OwnerType]):
         if not self._undecided:
             self._finish()
         elif self.slow_after_s == float("inf") and (self._skipped_by or self._is_hedging):
-            self.slow_after_s = self.context.clock.monotonic_s() + FALLBACK_DELAY_S
+            distance_s = 0.0 if self.hedges else self.context.peer_health.distances.longest_s(self.targets)
+            self.slow_after_s = self.context.clock.monotonic_s() + FALLBACK_DELAY_S + distance_s
 
     @property
     def _is_hedging(self) -> bool:

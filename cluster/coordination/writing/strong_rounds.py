@@ -14,6 +14,7 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
+from kvstore.cluster.coordination.writing.outcomes import reply_early
 from kvstore.cluster.coordination.writing.rounds import Round
 from kvstore.cluster.coordination.writing.unprepared import may_have_recent_requests
 from kvstore.cluster.membership.topology import Topology
@@ -21,6 +22,7 @@ from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
+    AcceptedMany,
     AcceptMany,
     ChangeOutcome,
     PeerResult,
@@ -37,6 +39,7 @@ class StrongRoundOwner(Protocol):
     """The members of Primary that batched Paxos rounds use. primary.py documents these members."""
 
     context: ProtocolContext
+    own_id: int
     prepared: PreparedBallots
     contention: ContentionTracker
     queues: dict[bytes, KeyQueue | None]
@@ -68,6 +71,13 @@ class AcceptRound(Round[StrongRoundOwner]):
     """Sends the Paxos accepts (phase 2) of several strong writes in one message."""
 
     request: AcceptMany
+
+    def _on_reply(self, node_id: int, reply: PeerResult) -> None:
+        if node_id == self.owner.own_id and self._undecided and type(reply) is AcceptedMany:
+            for position, write in enumerate(self.writes):
+                if write.batch.witness is not None and position in self._undecided and position not in reply.skipped:
+                    reply_early(write, self.topology, node_id, Chosen(self.request.accepts[position].record, ()))
+        super()._on_reply(node_id, reply)
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
         """Finish the writes that a majority has accepted."""

@@ -4,6 +4,8 @@ A write ends in one of these ways:
 
 * Enough replicas accept it. The write succeeds. Hints for replicas that seem to be down are on disk before the
   response is sent.
+* It needs one acknowledgement, and a replica refuses it or would do so. The write is deferred (displaced_writes.py),
+  and succeeds once it is on this node's disk.
 * It is an eventual write that needs one acknowledgement, and no replica accepts it. The write still succeeds:
     - If no replica is reachable, or none replies in time, it is stored as an only-copy hint. Messages that were
       already sent may still arrive, under the same ballot.
@@ -27,6 +29,7 @@ from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.contention import WeakWriteAnnouncer
+from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.writing.rounds import Round, TickBatch, split_accepts, vote_counter
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
@@ -36,8 +39,10 @@ from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, Pe
 from kvstore.cluster.protocol.writes.weak_write import (
     RestartAbove,
     WeakWrite,
+    WeakWriteResult,
     WriteAcknowledged,
     WriteBlocked,
+    WriteDeferred,
     is_certainly_not_accepted,
 )
 from kvstore.cluster.runtime.tasks import call_safely
@@ -58,7 +63,11 @@ HINT_STORAGE_FULL = (
 class WeakWriter:
     """Starts and tracks the weak and eventual writes that this node coordinates."""
 
-    def __init__(self, services: NodeServices, hints: HintedHandoff, clock_offset_max_s: float) -> None:
+    def __init__(
+        self, services: NodeServices, hints: HintedHandoff, displaced: DisplacedWrites, clock_offset_max_s: float
+    ) -> None:
+        self.displaced = displaced
+        self._health = services.health
         self.context = services.context
         self._replica = services.replica
         self._topology = services.topology
@@ -78,6 +87,12 @@ class WeakWriter:
         topology = self._topology()
         return not (topology.is_changed and topology.is_transient(self.own_id))
 
+    def may_defer(self, write: PendingWrite, record: Record) -> bool:
+        """Return True if the write may be acknowledged once it is on this node's disk, to be merged afterwards."""
+        is_able = not self._health.flags or self._health.serves_weak_alone
+        has_capacity = self.displaced.has_merge_capacity and self.hints.has_capacity(write.key, record)
+        return write.batch.needed == 1 and is_able and has_capacity and self.may_hold_only_copy
+
     def submit(self, batch: ChangeBatch, indexes: Iterable[int], level: Level) -> None:
         """Write the batch's puts at `indexes`. Each put gets exactly one outcome, by its deadline."""
         if level is Level.EVENTUAL and batch.needed == 1 and self.may_hold_only_copy:
@@ -94,37 +109,51 @@ class WeakWriter:
         for write in writes:
             batch = write.batch
             key = write.key
-            if available < batch.needed and not batch.is_hintable:
+            is_alone = not available and batch.needed == 1 and self._stands_in_for_own_replica(key, topology)
+            if available < batch.needed and not batch.is_hintable and not is_alone:
                 write.report(ReplicasUnavailable(batch.needed, available, topology.names(alive)))
                 continue
             # The local record may have a ballot far in the future, from a clock that was wrong before the last restart.
             state = self._replica.peek(key)
             record = self.new_record(write, above=NONE if state is None else state.ballot)
-            if available == topology.n and not self._ensure_announced(write, record, topology):
+            has_promise = state is not None and state.promised > state.ballot  # The write would have to yield to it.
+            has_majority = available >= topology.majority
+            if (is_alone or (has_promise and has_majority)) and self.may_defer(write, record):
+                call_safely(_WeakWriteRun(self, write, record, topology).defer)
+            elif available == topology.n and not self._ensure_announced(write, record, topology):
                 continue
-            # A shared round needs the key in memory, and no open promise to which a weak write would have to yield.
-            if available == topology.n and state is not None and state.promised <= state.ballot:
+            elif available == topology.n and state is not None and not has_promise:
                 accepts, accept_writes = by_quorum.setdefault(batch.needed, ([], []))
                 accepts.append(Accept(key, record, NONE, yielding=True))
                 accept_writes.append(write)
             else:
-                call_safely(_WeakWriteRun(self, write, record, topology).start, bool(available))
+                call_safely(_WeakWriteRun(self, write, record, topology).start, bool(available), has_majority)
         for needed, (accepts, accept_writes) in by_quorum.items():
             for request, chunk in split_accepts(accepts, accept_writes):
                 call_safely(_WeakRound(self, alive, topology, needed, request, chunk).begin)
 
+    def _stands_in_for_own_replica(self, key: bytes, topology: Topology) -> bool:
+        """Return True if this node is a replica of the key, but may not vote because no majority has verified it."""
+        return self._health.serves_weak_alone and self.own_id in topology.replicas_of(key)
+
     def _ensure_announced(self, write: PendingWrite, record: Record, topology: Topology) -> bool:
         """Return True if the key's primary already expects weak writes in the key's partition.
 
-        Otherwise return False, and send this write separately: first to the primary, then to the other replicas.
+        Otherwise return False, and send this write separately: first to the primary, then to the other replicas. If the
+        primary is at another site, the write is deferred instead, so that its client need not wait for that.
         """
         key = write.key
         primary = topology.replicas_of(key)[0]
         partition = partition_of(key, topology.partitions)
         if primary == self.own_id or self._announcer.renew(partition):
             return True
-        proceed = _WeakWriteRun(self, write, record, topology).on_announced
-        self._announcer.announce(partition, primary, Accept(key, record, NONE, yielding=True), proceed)
+        run = _WeakWriteRun(self, write, record, topology)
+        accept = Accept(key, record, NONE, yielding=True)
+        if primary in self.context.peer_health.distances.far and self.may_defer(write, record):
+            call_safely(run.defer)
+            self._announcer.announce_if_frequent(partition, primary, accept)
+        else:
+            self._announcer.announce(partition, primary, accept, run.on_announced)
         return False
 
     def new_record(self, write: PendingWrite, above: int) -> Record:
@@ -220,6 +249,7 @@ class _WeakWriteRun(HasDeadline):
             horizon=self._writer.horizon,
             votes=topology.votes_of(self._key),
             node_ids=node_ids,
+            may_defer=self._writer.may_defer(self._write, record),
         )
 
     def note_sent(self, accepted_by: tuple[str, ...], unreachable: list[int]) -> None:
@@ -236,22 +266,27 @@ class _WeakWriteRun(HasDeadline):
             self.note_sent((), [])
         self.start(is_any_replica_up=True)
 
-    def start(self, is_any_replica_up: bool) -> None:
-        """Send the write to its replicas. If none of them is up, store the write only on this node, as a hint."""
+    def start(self, is_any_replica_up: bool, has_majority: bool = True) -> None:
+        """Send the write to its replicas. If none of them is up, store the write only on this node, as a hint.
+
+        Without a majority, no strong write can be in progress, so the write does not yield to promises.
+        """
         if not is_any_replica_up:
             self._store_only_copy()
             return
         context = self._writer.context
         node_ids = self._topology.replicas_of(self._key)
         deadline_s = self._batch.replica_deadline_s
-        steps = self._protocol.run()
+        steps = self._protocol.run(yielding=has_majority)
         ProtocolDriver(
             context, self._key, steps, node_ids, deadline_s, self._on_result, self.on_too_few_acks, self._topology
         ).start()
 
-    def _on_result(self, result: WriteAcknowledged | WriteBlocked | RestartAbove) -> None:
+    def _on_result(self, result: WeakWriteResult) -> None:
         if isinstance(result, WriteAcknowledged):
             self.on_accepted()
+        elif isinstance(result, WriteDeferred):
+            self.defer()
         elif isinstance(result, RestartAbove):
             self._untrack()
             self._set_record(self._writer.new_record(self._write, above=result.highest))
@@ -293,6 +328,26 @@ class _WeakWriteRun(HasDeadline):
     def _acknowledge(self, hinted: bool = False) -> None:
         names = tuple(sorted(self._protocol.acknowledged_by))
         self._report(WriteOk(self._protocol.version, len(names), names, hinted))
+
+    # -- the write is acknowledged from this node's disk, and merged in the background ------------------------------
+
+    def defer(self) -> None:
+        """Store the write on this node and start its merge. Acknowledge it when the first of the two has finished."""
+        self._wait_for_disk(on_timeout=self._on_ceiling_timeout)
+        self._writer.context.ballots.when_durable(self._store_deferred)
+
+    def _store_deferred(self) -> None:
+        if not self._is_timed_out:
+            self._on_disk_timeout = self._report_unknown
+            self._writer.displaced.defer(self._key, self._record, self._on_deferred_stored, self._on_merged)
+
+    def _on_deferred_stored(self) -> None:
+        self._untrack()
+        self._on_only_copy_stored()
+
+    def _on_merged(self, outcome: WriteOk) -> None:
+        self._writer.context.deadlines.discard(self)
+        self._report(outcome)
 
     # -- too few replicas have accepted the write, and it cannot be retried now --------------------------------------
 

@@ -61,7 +61,10 @@ class _ReleasedGrant:
 
 
 class RegisterLock:
-    """Acquires, renews and releases one lock whose state is stored in a register."""
+    """Acquires, renews and releases one lock whose state is stored in a register.
+
+    Some methods take `via`, another handle of the same register, through which they make their change.
+    """
 
     def __init__(self, key: bytes, register: Register, leases: LeaseTracker) -> None:
         """Create the lock. `key` identifies the lock in the lease tracker."""
@@ -71,7 +74,7 @@ class RegisterLock:
         self.state: LockState | None = None
         """The lock's state as this object last read or wrote it, or None before the first access."""
 
-    async def acquire(self, request: LockRequest, timeout_s: float) -> LockGrant | None:
+    async def acquire(self, request: LockRequest, timeout_s: float, via: Register | None = None) -> LockGrant | None:
         """Acquire the lock if it is free or its lease has expired. Return the grant, or None if others hold the lock.
 
         Raises:
@@ -79,15 +82,15 @@ class RegisterLock:
             MayBeChanged: The request may be granted now or later. Call acquire() again, or call release().
         """
         expired = self._leases.expired_grants(self.key)
-        state = await self._apply(lambda state, now_ms: after_acquire(state, request, expired, now_ms), timeout_s)
+        state = await self._apply(lambda state, now_ms: after_acquire(state, request, expired, now_ms), timeout_s, via)
         return state.grant_for_token(request.token)
 
-    async def renew(self, token: bytes, timeout_s: float) -> LockGrant | None:
+    async def renew(self, token: bytes, timeout_s: float, via: Register | None = None) -> LockGrant | None:
         """Restart the lease of the lock holder that the secret `token` identifies, and return the renewed grant.
 
         Return None if that client does not hold the lock. Raise RegisterError if the lock's storage fails.
         """
-        state = await self._apply(lambda state, _: after_renew(state, token), timeout_s)
+        state = await self._apply(lambda state, _: after_renew(state, token), timeout_s, via)
         return state.grant_for_token(token)
 
     async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockGrant | None:
@@ -100,7 +103,12 @@ class RegisterLock:
         return released
 
     async def release_to_next(
-        self, token: bytes, next_waiter: LockRequest | None, timeout_s: float, only: GrantId | None = None
+        self,
+        token: bytes,
+        next_waiter: LockRequest | None,
+        timeout_s: float,
+        only: GrantId | None = None,
+        via: Register | None = None,
     ) -> tuple[LockGrant | None, LockGrant | None]:
         """Release the lock and grant it to the next waiter in one atomic change.
 
@@ -119,7 +127,7 @@ class RegisterLock:
                 else after_acquire(remaining, next_waiter, expired, now_ms) or remaining
             )
 
-        state = await self._apply(transition, timeout_s, released.note_unknown_outcome)
+        state = await self._apply(transition, timeout_s, via, released.note_unknown_outcome)
         return released.grant, None if next_waiter is None else state.grant_for_token(next_waiter.token)
 
     async def break_holders(self, fences: Collection[int], timeout_s: float) -> BreakResult:
@@ -146,7 +154,11 @@ class RegisterLock:
         return self._observe(decode(await self._register.read(timeout_s)))
 
     async def _apply(
-        self, transition: StateTransition, timeout_s: float, on_unknown: Callable[[], None] | None = None
+        self,
+        transition: StateTransition,
+        timeout_s: float,
+        via: Register | None = None,
+        on_unknown: Callable[[], None] | None = None,
     ) -> LockState:
         """Atomically update the lock's stored state with the function `transition`, and return the resulting state.
 
@@ -160,9 +172,10 @@ class RegisterLock:
             return None if after is None or after == before else encode(after)
 
         deadline_s = self._leases.now_s + timeout_s
+        register = via or self._register
         while True:
             try:
-                changed = await self._register.change(function, max(deadline_s - self._leases.now_s, ATTEMPT_S_MIN))
+                changed = await register.change(function, max(deadline_s - self._leases.now_s, ATTEMPT_S_MIN))
             except MayBeChanged:
                 if self._leases.now_s + RETRY_DELAY_S >= deadline_s:
                     raise

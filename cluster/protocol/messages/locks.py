@@ -104,6 +104,8 @@ class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41
     waits: bool
     budget_ms: int
     """The time that was left for this attempt when the request was sent. It does not limit the wait in the queue."""
+    witness_id: int | None = None
+    """A replica near the sender, if the sender wants an EarlyReply."""
 
 
 class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
@@ -114,6 +116,8 @@ class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
     token: bytes
     is_release: bool
     budget_ms: int
+    witness_id: int | None = None
+    """A replica near the sender, if the sender wants an EarlyReply."""
 
 
 class RegisterWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):

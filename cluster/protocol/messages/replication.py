@@ -21,7 +21,7 @@ from kvstore.cluster.model.keys import Key
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationResult
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
-from kvstore.cluster.protocol.messages.locks import LockPeerReply, LockPeerRequest
+from kvstore.cluster.protocol.messages.locks import LockPeerReply, LockPeerRequest, LockStepReply
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import RebalancingReply, RebalancingRequest
 from kvstore.cluster.protocol.messages.repair import Inventory, RaisePromise, RepairReply, RepairRequest
@@ -179,6 +179,18 @@ class ForwardManyReply(msgspec.Struct, frozen=True, array_like=True, gc=False, t
     """True if all the puts have finished, so that no further reply follows."""
 
 
+class EarlyReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=120):
+    """Tells the sender of a request with a witness that the primary's own replica has accepted its write.
+
+    The ordinary reply follows. See protocol/writes/witness.py.
+    """
+
+    ballot: int
+    epoch: int
+    reply: ForwardReply | LockStepReply
+    """The reply that holds if the witness has accepted this ballot too, in this epoch."""
+
+
 class ScanReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
     """The reply to Scan: a page of the replica's keys in byte order. `complete` is False if more keys follow."""
 
@@ -259,13 +271,17 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """The time that was left until the deadline when the request was sent."""
     hops: int = 0
     """How many former primaries have forwarded the request onwards. Older nodes ignore the field."""
+    witness_id: int | None = None
+    """A replica near the sender, if the sender wants an EarlyReply."""
+    above: int = NONE
+    """A version that the write's version must exceed. See ChangeBatch.above."""
 
 
 class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
     """Asks a primary to propose the puts of one batch that belong to that primary.
 
-    Each put is an independent change, and its outcome is reported as soon as it is known. So this is the only request
-    that can have several replies (see has_more).
+    Each put is an independent change, and its outcome is reported as soon as it is known. So the request can have
+    several replies (see has_more).
     """
 
     reply_type: ClassVar[type] = ForwardManyReply
@@ -342,6 +358,7 @@ PeerReply = (
     | WrongEpoch
     | ForwardReply
     | ForwardManyReply
+    | EarlyReply
     | ScanReply
     | RangeReply
     | HeartbeatReply
@@ -366,7 +383,7 @@ per request, unless has_more() is true for the reply.
 
 def has_more(reply: PeerReply) -> bool:
     """Return True if further replies to the same request will follow this reply."""
-    return type(reply) is ForwardManyReply and not reply.is_last
+    return type(reply) is EarlyReply or (type(reply) is ForwardManyReply and not reply.is_last)
 
 
 def allows_previous_epoch(request: PeerRequest) -> bool:

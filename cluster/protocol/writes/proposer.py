@@ -169,6 +169,8 @@ class Proposer:
         """The number of replicas that granted the latest Paxos prepare."""
         self.accepted = 0
         """The number of replicas that accepted the latest Paxos proposal."""
+        self.if_chosen: Chosen | None = None
+        """The result if a majority grants the latest accept, or None if that accept carries no new value."""
 
     def resume(self, accept: Accept) -> Steps:
         """Continue a write whose first Paxos accept, sent on the fast path, did not get a majority.
@@ -279,6 +281,7 @@ class Proposer:
 
         `is_new` is True if the accept carries a new value, and False if it carries the key's existing record.
         """
+        self.if_chosen = Chosen(accept.record, (), self._sent_base) if is_new else None
         replies = yield SendRequest(accept, self.majority)
         node_ids = tuple(node_id for node_id, reply in replies if type(reply) is Accepted)
         self.accepted = self._votes(node_ids)

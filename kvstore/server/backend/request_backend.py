@@ -145,11 +145,13 @@ class NodeBackend:
         """Ask replicas for the sizes of the keys' stored values. With `quorum`, ask a majority of the replicas."""
         return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self._state.is_serving else {}
 
-    def write_above(self, version: int) -> None:
-        """Make later weak writes through this node get a newer version than `version`, unless it is far ahead."""
+    def write_above(self, version: int) -> int:
+        """Make this node's later ballots exceed `version` and return it. If it is far ahead, return 0 instead."""
         ballots = self._cluster.ballots
-        if unix_ms_of(version) <= ballots.now_ms() + 1000 * self._config.clock_offset_max_s:
-            ballots.absorb(version)
+        if unix_ms_of(version) > ballots.now_ms() + 1000 * self._config.clock_offset_max_s:
+            return 0
+        ballots.absorb(version)
+        return version
 
     async def list(self, request: ListRequest) -> ListOutcome:
         if not self._state.is_serving:

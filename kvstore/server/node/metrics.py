@@ -119,6 +119,16 @@ class ClusterMetrics:
         hints = cluster.hints
         displaced = cluster.displaced_writes
         gauge(
+            "kvstore_undelivered_writes",
+            "The number of weak writes that this node stores for later delivery, as hints or as displaced writes.",
+            lambda: cluster.undelivered_writes().waiting,
+        )
+        gauge(
+            "kvstore_undelivered_oldest_seconds",
+            "The age of the oldest weak write that this node stores for later delivery, or 0 if there is none.",
+            lambda: cluster.undelivered_writes().oldest_s,
+        )
+        gauge(
             "kvstore_hints",
             "The number of hints, which are writes that this node stores for unreachable replicas.",
             lambda: len(hints),
@@ -220,6 +230,11 @@ class ClusterMetrics:
             "kvstore_hints_delivered",
             "The number of hints delivered to replicas. A hint counts once for each replica.",
             lambda: hints.delivered,
+        )
+        counter(
+            "kvstore_superseded_writes",
+            "The number of this node's weak writes that lost to a newer write from elsewhere while they waited.",
+            lambda: cluster.undelivered_writes().superseded,
         )
         counter(
             "kvstore_hints_dropped",

@@ -52,7 +52,7 @@ from kvstore.cluster.protocol.quorum import Quorum, VoteResult
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
-from kvstore.cluster.protocol.writes.weak_write import WriteDeferred, WeakWrite, WriteAcknowledged
+from kvstore.cluster.protocol.writes.weak_write import WeakWrite, WriteAcknowledged, WriteDeferred
 from kvstore.cluster.protocol.writes.witness import confirms
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark
 from kvstore.cluster.replica.barriers import Barriers

@@ -183,8 +183,7 @@ class KeyHandlers:
         """
         params = context.params
         condition, preconditions, fence, content_type, queue_ticket = write_headers
-        if params.at_least:
-            self._backend.write_above(params.at_least)
+        above = self._backend.write_above(params.at_least) if params.at_least else 0
         has_key = bool(params.idempotency) or IDEMPOTENCY_KEY in context.request.headers
         request_id = None
         if has_key and not params.keep_ttl and preconditions is None:
@@ -212,6 +211,8 @@ class KeyHandlers:
             fence,
             queue_ticket or 0,
             request_id,
+            False,
+            above,
         )
         if self._budget.try_reserve(context, context.name, len(value or b"")):
             self._begin_write(context, write, preconditions)

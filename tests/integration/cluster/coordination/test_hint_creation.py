@@ -258,19 +258,18 @@ async def test_only_copy_hint_is_not_stored_before_the_clock_ceiling_is_on_disk(
     assert hints_on_disk(non_replica) == []
 
 
-async def test_rejected_eventual_write_that_cannot_be_merged_is_stored_as_displaced_and_succeeds() -> None:
-    """A weak write in the same situation has an unknown outcome."""
+async def test_rejected_write_that_cannot_be_merged_is_stored_as_displaced_and_succeeds() -> None:
     cluster = await form_cluster(4)
     key = cluster.key_without_replica_on(3)
     non_replica = cluster.nodes[3]
     await promise_far_ahead(cluster, key)
     submit = non_replica.context.submit
     non_replica.context.submit = reject_as_overloaded
-    assert isinstance(await cluster.put(3, key, b"weak", level=Level.WEAK, timeout_s=1), Unknown)
+    assert_hinted(await cluster.put(3, key, b"weak", level=Level.WEAK, timeout_s=1))
     await promise_far_ahead(cluster, key)
     written = assert_hinted(await cluster.put(3, key, b"eventual", level=Level.EVENTUAL))
     assert (written.acks, written.replicas) == (1, ("n3",))
-    assert {record.value for record in non_replica.engine.directory.displaced_writes.values()} == {b"weak", b"eventual"}
+    assert {record.value for record in non_replica.engine.directory.displaced_writes.values()} == {b"eventual"}
     assert hints_on_disk(non_replica) == []
     non_replica.context.submit = submit
     await asyncio.sleep(DELIVERY_WAIT_S)

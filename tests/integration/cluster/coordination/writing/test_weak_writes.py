@@ -78,7 +78,7 @@ async def test_rejected_write_whose_merge_is_overloaded_is_stored_as_displaced()
     for node_id in cluster.topology.replicas_of(key):
         await cluster.send(node_id, Prepare(key, cluster.nodes[node_id].ballots.next_ballot() + ONE_HOUR))
     non_replica.context.submit = reject_as_overloaded
-    outcome = await cluster.put(3, key, b"refused", level=Level.WEAK, timeout_s=1)
+    outcome = await cluster.put(3, key, b"refused", level=Level.WEAK, needed=2, timeout_s=1)
     assert isinstance(outcome, Unknown)
     assert [record.value for record in non_replica.engine.directory.displaced_writes.values()] == [b"refused"]
 

@@ -31,6 +31,8 @@ async def test_request_id_is_forwarded_only_to_a_process_that_has_reported_suppo
     ballots = BallotClock(clock, 0, 0, lambda _, done: done())
     context = ProtocolContext(transport, ballots, clock, Random(0), peers_after_restart(reported))
     batch = batch_of_one(b"k", PutChange(b"v", "", request_id=request_id), 2, clock.monotonic_s() + 60, lambda _: None)
-    ForwardedWrites(context, batch, (0,), lambda batch, indexes, node_ids: skipped.extend(node_ids)).send(PEER, ())
+    ForwardedWrites(context, None, batch, (0,), lambda batch, indexes, node_ids: skipped.extend(node_ids)).send(
+        PEER, ()
+    )
     is_safe = request_id is None or reported == REQUEST_LOG_PROTOCOL
     assert (sent_to, skipped) == (([PEER], []) if is_safe else ([], [PEER]))

@@ -1,0 +1,51 @@
+"""Measures how far away each peer is, from the round trips of heartbeats. Safety never depends on the result."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
+
+FAR_S = 0.01
+"""A peer with a longer round trip counts as being at another site. Waiting for it then costs more than extra messages.
+"""
+SAMPLES = 300
+"""A peer's round trip is the shortest of this many, which cover a minute, because load delays most heartbeats."""
+RECENT_SAMPLES = 10
+SLOWDOWN_S = 0.025
+"""If all recent round trips are longer than this, the route has become slower, and older samples no longer count."""
+SAMPLES_MIN = 5
+"""A peer counts as near until it has this many samples, because a node is busy while it starts."""
+ROUND_TRIP_S_MAX = 0.5
+"""No route on earth is longer. A longer round trip comes from a stalled peer, which must not lengthen every wait."""
+
+
+class Distances:
+    """The round-trip times from this node to the peers that are far away. Those of near peers count as zero."""
+
+    def __init__(self) -> None:
+        self._samples: defaultdict[int, deque[float]] = defaultdict(partial(deque, maxlen=SAMPLES))
+        self.far: dict[int, float] = {}
+        """The round trip to each far peer in seconds, by node id."""
+
+    def record(self, node_id: int, round_trip_s: float) -> None:
+        samples = self._samples[node_id]
+        samples.append(min(round_trip_s, ROUND_TRIP_S_MAX))
+        recent_s = min(islice(reversed(samples), RECENT_SAMPLES))
+        estimate_s = recent_s if recent_s > SLOWDOWN_S else min(samples)
+        if estimate_s > FAR_S and len(samples) >= SAMPLES_MIN:
+            self.far[node_id] = estimate_s
+        else:
+            self.far.pop(node_id, None)
+
+    def round_trip_s(self, node_id: int) -> float:
+        return self.far.get(node_id, 0.0)
+
+    def longest_s(self, node_ids: Sequence[int]) -> float:
+        """Return the round trip to the farthest of the nodes."""
+        return max(map(self.round_trip_s, node_ids), default=0.0) if self.far else 0.0
+
+    def rank(self, node_id: int) -> int:
+        """Return a sort key that puts nearer nodes first. Nodes at about the same distance usually share a rank."""
+        return round(self.round_trip_s(node_id) / FAR_S)
