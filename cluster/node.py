@@ -207,7 +207,9 @@ class ClusterNode(NodeComponents):
         now_ms = self._clock.wall_ms()
         stores = self.hints, self.displaced_writes
         oldest_s = max(store.oldest_age_s(now_ms) for store in stores)
-        return UndeliveredWrites(sum(map(len, stores)), oldest_s, sum(store.superseded for store in stores))
+        return UndeliveredWrites(
+            len(self.hints) + len(self.displaced_writes), oldest_s, sum(store.superseded for store in stores)
+        )
 
     # -- requests from other nodes -----------------------------------------------------------------------------------
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
 
 _COLUMNS = ("name", "state", "zone", "http", "epoch", "in_sync", "hints", "compared")
+_RARE_COLUMNS = {"oldest_hint": "0 s", "superseded": "0", "quarantined": "0"}
+"""The columns that the table shows only if some member's value is not the usual one."""
 _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "moving")
 """The fields of a node's `GET /v1/cluster` response that `kvstore status` copies unchanged into its JSON output."""
 
@@ -47,7 +49,7 @@ def status_command(options: CliOptions) -> None:
     if change is not None:
         note(describe_change(change))
     rows = [_row(member, members.get(member["name"])) for member in newest.raw["members"] if newest.epoch]
-    has_corrupt_records = any(row.get("quarantined", "0") != "0" for row in rows)
+    rare_columns = [name for name, usual in _RARE_COLUMNS.items() if any(row.get(name, usual) != usual for row in rows)]
     candidates = {
         candidate["name"]: candidate
         for status in members.values()
@@ -56,7 +58,7 @@ def status_command(options: CliOptions) -> None:
     show_rows(
         "members",
         rows,
-        (*_COLUMNS, *(["quarantined"] if has_corrupt_records else []), "ready"),
+        (*_COLUMNS, *rare_columns, "ready"),
         options.output,
         **{name: newest.raw.get(name) for name in _CLUSTER_FIELDS},
         unanswered=[failure.address for failure in discovered.failures],
@@ -168,6 +170,8 @@ def _convergence_fields(overview: ClusterOverview) -> dict[str, Any]:
         "convergence": overview.raw["convergence"],
         "in_sync": describe_sync(convergence),
         "hints": f"{convergence.hints + convergence.displaced_writes}",
+        "oldest_hint": f"{convergence.undelivered_oldest_s:.0f} s",
+        "superseded": f"{convergence.superseded_writes}",
         "compared": "not yet" if age_s is None else f"{age_s:.0f} s ago",
         "quarantined": f"{convergence.quarantined}",
     }

@@ -164,12 +164,12 @@ groups:
           action: Run `kvstore repair`. The node's log names the replicas that differ.
 
       - alert: KvstoreSoleCopies
-        expr: kvstore_hints_sole > 0
+        expr: kvstore_hints_sole > 0 or (kvstore_undelivered_writes > 0 and kvstore_ready == 0)
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Unreplicated writes: {{ $labels.instance }} may hold the only copy of some writes"
-          description: The node stores these writes as hints because their replicas are down. The writes are lost if this node's data directory is lost.
+          description: The node stores these writes for replicas that are down or cut off. The writes are lost if this node's data directory is lost.
           action: Restart the replicas that are down, and keep this node's data directory until they are back.
 
       - alert: KvstoreChangeLasts

@@ -23,6 +23,7 @@ from kvstore.cluster.model.requests import (
     WriteOk,
     WriteRequest,
 )
+from kvstore.cluster.recovery.state_loss import ALONE_AFTER_S
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.storage.request_log import RequestId
 from tests.simulation.clients import SimulatedClient
@@ -204,9 +205,7 @@ def test_node_that_restarts_without_a_majority_serves_only_weak_requests() -> No
         machine.kill("while it is cut off")
         await asyncio.sleep(1.0)
         machine.start()
-        await site.world.wait_until(
-            lambda: machine.process and machine.process.node.health.serves_weak_alone, 30.0, "the node has restarted"
-        )
+        await asyncio.sleep(2 * ALONE_AFTER_S)
         assert isinstance(await site.put(new, b"new", Level.WEAK), WriteOk)
         expected = {stored: b"strong", deferred: b"weak", new: b"new"}
         assert {key: await site.get(key, Level.WEAK) for key in expected} == expected

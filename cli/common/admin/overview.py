@@ -38,7 +38,10 @@ class ConvergenceOverview(msgspec.Struct, frozen=True):
     hints: int = 0
     """The number of writes that the node keeps for unreachable replicas."""
     displaced_writes: int = msgspec.field(default=0, name="kept_aside")
-    """The number of weak writes that a concurrent strong operation overwrote, and that the node has yet to reapply."""
+    """The number of weak writes that a replica refused or overwrote, and that the node has yet to reapply."""
+    undelivered_oldest_s: float = 0.0
+    superseded_writes: int = 0
+    """How many waiting weak writes have lost to a newer write from elsewhere since the node started."""
     partitions_in_sync: int = 0
     partitions_differing: int = 0
     partitions_unchecked: int = 0

@@ -88,10 +88,15 @@ class WeakWriter:
         return not (topology.is_changed and topology.is_transient(self.own_id))
 
     def may_defer(self, write: PendingWrite, record: Record) -> bool:
-        """Return True if the write may be acknowledged once it is on this node's disk, to be merged afterwards."""
+        """Return True if the write may be acknowledged once it is on this node's disk, to be merged afterwards.
+
+        A write that asks for a majority may not, even if that is one replica, because no atomic operation may miss it.
+        """
         is_able = not self._health.flags or self._health.serves_weak_alone
         has_capacity = self.displaced.has_merge_capacity and self.hints.has_capacity(write.key, record)
-        return write.batch.needed == 1 and is_able and has_capacity and self.may_hold_only_copy
+        return (
+            write.batch.needed == 1 < self._topology().majority and is_able and has_capacity and self.may_hold_only_copy
+        )
 
     def submit(self, batch: ChangeBatch, indexes: Iterable[int], level: Level) -> None:
         """Write the batch's puts at `indexes`. Each put gets exactly one outcome, by its deadline."""
@@ -134,7 +139,7 @@ class WeakWriter:
 
     def _stands_in_for_own_replica(self, key: bytes, topology: Topology) -> bool:
         """Return True if this node is a replica of the key, but may not vote because no majority has verified it."""
-        return self._health.serves_weak_alone and self.own_id in topology.replicas_of(key)
+        return self._health.serves_weak_alone and topology.majority > 1 and self.own_id in topology.replicas_of(key)
 
     def _ensure_announced(self, write: PendingWrite, record: Record, topology: Topology) -> bool:
         """Return True if the key's primary already expects weak writes in the key's partition.

@@ -173,12 +173,15 @@ class ClusterView:
         stats = self._cluster.anti_entropy.stats
         sync_status = stats.sync_status()
         last_s = stats.last_round_s
+        undelivered = cluster.undelivered_writes()
         return {
             "unfit": self._own_health_problems(),
             "hints": len(cluster.hints),
             "hints_bytes": cluster.hints.size_bytes,
             "hints_sole": cluster.hints.only_copy_count,
             "kept_aside": len(cluster.displaced_writes),
+            "undelivered_oldest_s": round(undelivered.oldest_s, 1),
+            "superseded_writes": undelivered.superseded,
             "partitions_in_sync": sync_status.in_sync,
             "partitions_differing": sync_status.differing,
             "partitions_unchecked": sync_status.unchecked,

@@ -283,8 +283,8 @@ class NodeConfig:
     health_access: str = _setting(
         "ACCESS",
         "open",
-        "Whether /livez and /readyz need a token when authentication is on: open (no token) or closed (token "
-        "required).",
+        "Whether /livez, /readyz and /readyz/weak need a token when authentication is on: open (no token) or closed "
+        "(token required).",
         one_of("open", "closed"),
     )
     metrics_access: str = _setting(

@@ -51,6 +51,10 @@ def test_node_that_restarts_without_a_majority_accepts_only_offline_tokens(clust
     cluster.spawn("n3")
     wait_until(lambda: status_at_n3(cluster, site, "/livez"), "n3 to respond")
     assert [status_at_n3(cluster, token, "/v1/whoami") for token in (site, plain)] == [200, 503]
+    wait_until(lambda: status_at_n3(cluster, site, "/readyz/weak") == 200, "n3 to serve weak requests")
+    assert call_with_token(cluster, "n3", site, "PUT", "/v1/kv/alone?consistency=weak", value=1).status == 200
+    paths = ("/v1/kv/first?consistency=weak", "/v1/kv/alone?consistency=weak", "/v1/kv/first", "/readyz")
+    assert [status_at_n3(cluster, site, path) for path in paths] == [200, 200, 503, 503]
 
 
 @pytest.mark.extended
