@@ -155,7 +155,7 @@ class Router:
             self._start_refresh()
         if nearest is not None:
             return nearest.endpoint_for(route, is_weak)
-        if is_weak and not self._is_measured:
+        if is_weak and not self._is_measured and self._weak_endpoint is not None:
             return self._weak_endpoint
         return None if table is None or route is None else table.endpoint_for(route)
 
@@ -236,6 +236,7 @@ class Router:
         far_before = round_trips.far()
         bodies = await waits.gather(self._sample(self._fetch_overview, endpoint) for endpoint in endpoints)
         overviews = self._member_overviews(dict(zip(endpoints, bodies, strict=True)))
+        self._table = RoutingTable.from_overviews(overviews, self._replica_offset)
         # A node that is cut off may be unable to check the access token for an overview, but a ping needs no token.
         known = round_trips.times_s() if self.nearest is not None else ()
         to_ping = {
@@ -248,7 +249,6 @@ class Router:
             pinged = list(to_ping | round_trips.doubtful())
             responding.update(compress(pinged, await waits.gather(self._sample(self._ping, each) for each in pinged)))
             to_ping = set()
-        self._table = RoutingTable.from_overviews(overviews, self._replica_offset)
         self._update_nearest(responding)
         self._is_measured = True
         self._schedule_refresh(is_confirmed=round_trips.far() <= far_before)
