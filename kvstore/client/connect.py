@@ -42,8 +42,8 @@ def connect(
         timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
         consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
             `consistency=None`, the client uses the default level that the nodes are configured with.
-        routing: If True, the client learns where keys are placed, and sends each request to a node that does not have
-            to forward it. With `routing=False`, the client uses the first node that responds.
+        routing: If True, the client learns where keys are placed, and sends each request to a near node that does not
+            have to forward it. With `routing=False`, the client uses the first node that responds.
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
             the write when the response is lost. With `idempotent=False`, a write whose response is lost raises
             `OutcomeUnknown`.
@@ -108,8 +108,8 @@ def connect_async(
         timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
         consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
             `consistency=None`, the client uses the default level that the nodes are configured with.
-        routing: If True, the client learns where keys are placed, and sends each request to a node that does not have
-            to forward it. With `routing=False`, the client uses the first node that responds.
+        routing: If True, the client learns where keys are placed, and sends each request to a near node that does not
+            have to forward it. With `routing=False`, the client uses the first node that responds.
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
             the write when the response is lost. With `idempotent=False`, a write whose response is lost raises
             `OutcomeUnknown`.

@@ -15,6 +15,7 @@ import math
 import os
 import pickle
 import re
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
@@ -62,6 +63,11 @@ DJANGO_SESSION_KEY = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)")
 DJANGO_SESSION_PREFIX = "django.contrib.sessions.cache"
 """The start of the keys of both session engines."""
 
+QUORUM_WAIT_S = 0.3
+"""How long a weak cache tries a conditional write that it can do without, before it assumes that there is no quorum."""
+QUORUM_RECHECK_S = 5.0
+"""How long a weak cache then does without such writes."""
+
 _MISSING = object()
 _log = logging.getLogger(__name__)
 _saved_session: ContextVar[str | None] = ContextVar("saved_session", default=None)
@@ -95,7 +101,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         options = dict(params.get("OPTIONS", {}))
         self._raise_too_large = options.pop("raise_too_large", False)
         self._is_weak = options.get("consistency") in ("weak", "eventual")
-        """If True, calls that need not be atomic avoid conditional writes, which need a quorum."""
+        self._no_quorum_until_s = -math.inf
         self._connection = _shared_connection(location, options)
         key_prefix = quote(str(self.key_prefix), safe="", errors="surrogatepass")
         self._prefix = f"{ROOT_PREFIX}{_text_or_digest(key_prefix, KEY_PREFIX_BYTES_MAX)}/"
@@ -142,11 +148,14 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Atomically store a value if its key does not exist. Return False if it exists or the value is too large."""
+        return self._add(key, value, timeout, version, None)
+
+    def _add(self, key: Any, value: Any, timeout: Any, version: int | None, wait_s: float | None) -> bool:
         stored_key, data = self._stored_key(key, version), _encode(value)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return not self._client.exists(stored_key)
         try:
-            _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, create=True), ttl)
+            _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, create=True, timeout=wait_s), ttl)
         except kvstore.Exists:
             return False
         except kvstore.TooLarge as error:
@@ -176,11 +185,16 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         stored_key = self._stored_key(key, version)
         # A weak delete of a session could lose against a concurrent save, which would undo a logout.
         if self._is_weak and not str(key).startswith(DJANGO_SESSION_PREFIX):
-            existed = self._client.exists(stored_key)
-            self._client.delete(stored_key)  # Another replica may have the key even if this one does not.
+            existed = self._try_with_quorum(lambda wait_s: self._delete_if_exists(stored_key, wait_s))
+            if existed is None:
+                existed = self._client.exists(stored_key)
+                self._client.delete(stored_key)  # Another replica may have the key even if this one does not.
             return existed
+        return self._delete_if_exists(stored_key, None)
+
+    def _delete_if_exists(self, stored_key: str, wait_s: float | None) -> bool:
         try:
-            self._client.delete(stored_key, if_match="*")
+            self._client.delete(stored_key, if_match="*", timeout=wait_s)
         except kvstore.VersionMismatch:
             return False
         return True
@@ -290,10 +304,21 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
     def _set_if_missing(self, key: Any, value: Any, timeout: Any, version: int | None) -> Any:
         """Store a value unless another caller stored one while it was computed, and return the value that counts."""
+        was_added = self._try_with_quorum(lambda wait_s: self._add(key, value, timeout, version, wait_s))
         if (found := self.get(key, _MISSING, version)) is not _MISSING:
             return found
-        self.set(key, value, timeout, version)
+        if was_added is None:
+            self.set(key, value, timeout, version)
         return value
+
+    def _try_with_quorum(self, write: Callable[[float], bool]) -> bool | None:
+        """Call a conditional write with a short timeout. Return its result, or None if there seems to be no quorum."""
+        if time.monotonic() >= self._no_quorum_until_s:
+            try:
+                return write(QUORUM_WAIT_S)
+            except (kvstore.Unavailable, kvstore.OutcomeUnknown, kvstore.NoNodeReachable):
+                self._no_quorum_until_s = time.monotonic() + QUORUM_RECHECK_S
+        return None
 
     def _put(self, key: Any, stored_key: str, data: bytes, ttl: float | None) -> bool:
         """Store a value. If it is too large, delete the outdated value and return False."""

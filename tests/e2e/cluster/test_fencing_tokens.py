@@ -127,8 +127,10 @@ def test_unfenced_write_delete_or_expiry_keeps_the_fencing_token(
     key = f"over/{level}/{writer}"
     write_with_both_tokens(clients["n1"], key, grants)
     assert clients[writer].put(key, b"other", consistency=level).status == 200
+    assert clients[writer].get(key).status == 200  # Only the writer's node sees a deferred write at once.
     check_fenced(clients, key, grants)
     assert clients[writer].delete(key, consistency=level).status == 200
+    assert clients[writer].get(key).status == 404
     check_fenced(clients, key, grants)
     assert clients[writer].put(key, b"other", consistency=level, ttl="200ms").status == 200
     wait_until(lambda: clients["n1"].get(key).status == 404, "the value to expire")

@@ -237,6 +237,10 @@ class NodePool:
         if self._router is not None:
             self._router.note_unavailable(endpoint, is_alive=self.liveness.responded_recently(endpoint))
 
+    def note_weak_failure(self, endpoint: str) -> None:
+        if self._router is not None:
+            self._router.note_weak_failure(endpoint)
+
     def _prefer_another(self, endpoint: str) -> None:
         if self._preferred == endpoint:
             self._preferred = next((other for other in self._endpoints_from(endpoint) if other != endpoint), endpoint)

@@ -319,6 +319,8 @@ class RequestAttempts:
         (request id) is replaced by a random key, and a random key is dropped.
         """
         policy = self._policy
+        if self._request.is_weak and (response is None or response.status >= 500):
+            self._pool.note_weak_failure(endpoint)
         if not (
             policy.key
             and self._request.is_key_optional

@@ -90,7 +90,7 @@ class Router:
         """The endpoints by distance, or None unless some are far."""
         self._is_measured = False
         self._weak_endpoint: str | None = None
-        """The first node that was alive but unavailable. It keeps the weak requests until the first refresh ends."""
+        """The first node that was alive but unavailable. It keeps the weak requests until a refresh finds others."""
         self._is_complete = False
         """Whether the last refresh put every endpoint into the table. A missing endpoint could be the nearest."""
         self._random = source or random.Random()
@@ -155,7 +155,7 @@ class Router:
             self._start_refresh()
         if nearest is not None:
             return nearest.endpoint_for(route, is_weak)
-        if is_weak and not self._is_measured and self._weak_endpoint is not None:
+        if is_weak and self._weak_endpoint is not None:
             return self._weak_endpoint
         return None if table is None or route is None else table.endpoint_for(route)
 
@@ -181,12 +181,16 @@ class Router:
 
     def note_failure(self, endpoint: str) -> None:
         """Make all requests avoid a silent, stopping or misidentified endpoint until the next refresh."""
-        if endpoint == self._weak_endpoint:
-            self._weak_endpoint = None
+        self.note_weak_failure(endpoint)
         if (nearest := self.nearest) is not None and endpoint not in nearest.silent:
             nearest.silent.add(endpoint)
             self._mark_stale()
         self._remove_from_table(endpoint)
+
+    def note_weak_failure(self, endpoint: str) -> None:
+        """Stop keeping weak requests at an unavailable endpoint, because it does not serve them either."""
+        if endpoint == self._weak_endpoint:
+            self._weak_endpoint = None
 
     def note_unavailable(self, endpoint: str, *, is_alive: bool) -> None:
         """Avoid a slow or unavailable endpoint until the next refresh, but keep weak requests away from far endpoints.
@@ -251,6 +255,8 @@ class Router:
             to_ping = set()
         self._update_nearest(responding)
         self._is_measured = True
+        if self._table is not None:
+            self._weak_endpoint = None
         self._schedule_refresh(is_confirmed=round_trips.far() <= far_before)
 
     async def _sample(self, request: Callable[[str, float], Awaitable[T]], endpoint: str) -> T:
