@@ -15,7 +15,7 @@ from itertools import islice
 
 from kvstore.cluster.coordination.driver import HasDeadline
 from kvstore.cluster.coordination.writing.batch import PendingWrite
-from kvstore.cluster.model.changes import Merge
+from kvstore.cluster.model.changes import Merge, is_unconditional_put
 from kvstore.cluster.model.requests import NodeOverloaded
 from kvstore.storage.ballot import NONE
 
@@ -72,18 +72,25 @@ class KeyQueue(HasDeadline):
         self.deadline_s = min(self.deadline_s, write.deadline_s)
 
     def keep_newer_merge(self, write: PendingWrite) -> bool:
-        """If this write and the last waiting one are both background merges, reject the older one and return True.
+        """If this write and a waiting one are both background merges, reject the older one and return True.
 
-        The newer weak write supersedes the older, so weak writes of a hot key cannot fill the queue.
+        The newer weak write supersedes the older, so weak writes of a hot key cannot fill the queue. The older one
+        stays if a write that depends on the value waits behind it.
         """
-        last = self.waiting[-1] if self.waiting else None
-        last_version, version = (_background_merge_version(merge) for merge in (last, write))
-        if last is None or not (last_version and version) or version == last_version:
+        index = len(self.waiting) - 1
+        while index >= 0 and is_unconditional_put(self.waiting[index].change):
+            index -= 1
+        version = _background_merge_version(write)
+        waiting_version = _background_merge_version(self.waiting[index]) if index >= 0 else NONE
+        if not (version and waiting_version) or version == waiting_version:
             return False
-        if version > last_version:
-            self.waiting.pop()
+        older = write
+        if version > waiting_version:
+            older = self.waiting[index]
+            del self.waiting[index]
+            self.queued_before_proposal -= index < self.queued_before_proposal
             self.join(write)
-        (last if version > last_version else write).report(NodeOverloaded(RETRY_AFTER_S))
+        older.report(NodeOverloaded(RETRY_AFTER_S))
         return True
 
     def put_first(self, writes: list[PendingWrite]) -> None:
@@ -112,6 +119,6 @@ class KeyQueue(HasDeadline):
             write.report(NodeOverloaded(RETRY_AFTER_S))
 
 
-def _background_merge_version(write: PendingWrite | None) -> int:
-    change = write and write.change
+def _background_merge_version(write: PendingWrite) -> int:
+    change = write.change
     return change.record.version if type(change) is Merge and not change.is_pending else NONE

@@ -21,6 +21,7 @@ from tests.support.steady_load import TIMEOUT_S, SteadyLoad
 
 RELEASE = "4faefa2"
 BEFORE_REQUEST_IDS = "4ccdb3c"
+BEFORE_EARLY_REPLIES = "c600f83"
 
 
 @pytest.fixture
@@ -102,6 +103,21 @@ def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_p
         cluster.switch_release("n1")
         assert old_errors() == []
         assert {kind for _, kind, _ in new_errors()} <= {"OutcomeUnknown"}
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+def test_old_and_new_clients_see_no_error_during_an_upgrade_to_early_replies_and_its_rollback(tmp_path: Path) -> None:
+    source = unpack_release(BEFORE_EARLY_REPLIES, tmp_path)
+    with (
+        MixedCluster(tmp_path, source, "kvstore") as cluster,
+        default_client_load(cluster, source) as old_errors,
+        default_client_load(cluster, ROOT) as new_errors,
+    ):
+        for name in (*cluster.names, "n1"):
+            assert old_errors() == new_errors() == []
+            cluster.switch_release(name)
+        assert old_errors() == new_errors() == []
 
 
 @contextmanager
