@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -86,3 +87,41 @@ def test_new_client_works_at_a_node_that_is_cut_off(cluster: ProxiedCluster) -> 
     with kvstore.connect(cluster.url("n3"), token=site) as client:
         client.put("app/a", b"1", consistency="weak")
         assert client.get("app/a", consistency="weak").value == b"1"
+
+
+@pytest.mark.extended
+def test_replicas_and_watchers_of_both_sides_converge_after_a_partition(cluster: ProxiedCluster) -> None:
+    site = create_token(cluster, "site", offline="1h")
+    expected = {"app/deferred": "here", "app/hinted": "here", "app/superseded": "there"}
+    seen: dict[str, dict[str, str]] = {"n1": {}, "n3": {}}
+
+    async def follow(client: kvstore.AsyncClient, values: dict[str, str]) -> None:
+        async for event in client.watch("app/", values=True, initial=True):
+            if event.value is not None:
+                values[event.key] = event.value.decode()
+
+    async def eventually(condition: Callable[[], object], what: str) -> None:
+        await asyncio.to_thread(wait_until, condition, what)
+
+    async def scenario() -> None:
+        async with (
+            kvstore.connect(cluster.url("n1"), token=site) as there,
+            kvstore.connect(cluster.url("n3"), token=site) as here,
+        ):
+            await here.put("app/deferred", "before", w="all")
+            watchers = [asyncio.create_task(follow(*pair)) for pair in ((there, seen["n1"]), (here, seen["n3"]))]
+            await eventually(lambda: all(seen.values()), "both watches to start")
+            cluster.cut(["n3"], ["n1", "n2"])
+            await here.put("app/deferred", "here", consistency="weak")
+            await eventually(lambda: has_table_expired(cluster), "the token table to expire")
+            for key in ("app/hinted", "app/superseded"):
+                await here.put(key, "here", consistency="weak")
+            await there.put("app/superseded", "there")
+            cluster.heal()
+            await eventually(lambda: seen == {"n1": expected, "n3": expected}, "both watchers to see the final state")
+            for client in (here, there):
+                assert {key: (await client.get(key, r="all")).text for key in expected} == expected
+            for watcher in watchers:
+                watcher.cancel()
+
+    asyncio.run(scenario())
