@@ -274,7 +274,7 @@ class _WeakWriteRun(HasDeadline):
     def start(self, is_any_replica_up: bool, has_majority: bool = True) -> None:
         """Send the write to its replicas. If none of them is up, store the write only on this node, as a hint.
 
-        Without a majority, no strong write can be in progress, so the write does not yield to promises.
+        Without a majority, no primary could merge the write, so it does not yield to promises.
         """
         if not is_any_replica_up:
             self._store_only_copy()

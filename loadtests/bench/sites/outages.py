@@ -49,7 +49,7 @@ def print_failover(stores: Sequence[str], rtt_ms: float, seconds: float) -> None
 def print_cut_off(rtt_ms: float, seconds: float) -> None:
     with kvstore_sites(rtt_ms) as deployment:
         results = asyncio.run(_cut_off(deployment, seconds))
-    caption = f"Two of three sites hang for {seconds:g} s. A client with an ordinary token calls the remaining node."
+    caption = f"Two of three sites hang for {seconds:g} s. A client with an offline token calls the remaining node."
     print_markdown(caption, ["call", *HEADINGS], [[title, *_cells(times)] for title, times in results.items()])
 
 

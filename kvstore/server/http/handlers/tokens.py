@@ -36,6 +36,10 @@ request for each permitted prefix.
 """
 CREATE_UNKNOWN = "The token may have been created, but its secret was not returned. Revoke it and create it again."
 REVOKE_UNKNOWN = "The token may still be valid. Revoke it again until that succeeds or the token is not found."
+_DURATION_RULES = {
+    "expires": "the token lifetime must be above 0 and at most ten years; omit it for a token that never expires",
+    "offline": "the offline time must be above 0 and at most ten years; omit it for a token that needs a majority",
+}
 _NAME = re.compile("[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 _ADMIN_OF_ALL = PermissionGrant(Permission.ADMIN, "")
 
@@ -84,7 +88,7 @@ async def create(context: RequestContext) -> Response:
         grants = tuple(dict.fromkeys(map(PermissionGrant.parse, new.allow)))
     except ValueError as error:
         raise invalid_parameter("allow", str(error)) from None
-    offline_ms = None if new.offline is None else _offline_ms(new.offline)
+    offline_ms = None if new.offline is None else _limited_duration_ms("offline", new.offline)
     audited_offline = {"offline_time": _duration_text(offline_ms)} if offline_ms else {}
     context.audit_entries = [{"name": name, "allow": list(map(str, grants)), **audited_offline}]
     if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:
@@ -99,7 +103,10 @@ async def create(context: RequestContext) -> Response:
         raise problem
     secret = tokens.new_secret()
     now_ms = context.service.wall_ms()
-    expiries = (caller.expires_ms, None if new.expires is None else now_ms + _lifetime_ms(new.expires))
+    expiries = (
+        caller.expires_ms,
+        None if new.expires is None else now_ms + _limited_duration_ms("expires", new.expires),
+    )
     expires_ms = min(filter(None, expiries), default=None)
     token = TokenRecord(name, tokens.digest_of(secret), grants, now_ms, caller.name, expires_ms, offline_ms)
     with _token_table(context, "changed", CREATE_UNKNOWN) as register:
@@ -182,24 +189,12 @@ def _validate_name(name: str) -> str:
     return name
 
 
-def _lifetime_ms(text: str) -> int:
-    lifetime_ms = duration_ms("expires", text)
-    if not 0 < lifetime_ms <= TTL_S_MAX * 1000:
-        raise invalid_parameter(
-            "expires",
-            "the token lifetime must be above 0 and at most ten years; omit it for a token that never expires",
-        )
-    return lifetime_ms
-
-
-def _offline_ms(text: str) -> int:
-    offline_ms = duration_ms("offline", text)
-    if not 0 < offline_ms <= TTL_S_MAX * 1000:
-        raise invalid_parameter(
-            "offline",
-            "the offline time must be above 0 and at most ten years; omit it for a token that needs a majority",
-        )
-    return offline_ms
+def _limited_duration_ms(field: str, text: str) -> int:
+    """Parse the field `expires` or `offline`."""
+    milliseconds = duration_ms(field, text)
+    if not 0 < milliseconds <= TTL_S_MAX * 1000:
+        raise invalid_parameter(field, _DURATION_RULES[field])
+    return milliseconds
 
 
 def _duration_text(ms: int | None) -> str | None:
