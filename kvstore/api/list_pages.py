@@ -20,7 +20,7 @@ Older nodes ignore the parameter, whereas they would reject a higher limit.
 LARGE_PAGE_FACTOR = 4
 
 
-class PackedPage(Struct, frozen=True):
+class PackedPage(Struct, frozen=True, omit_defaults=True):
     """One page of GET /v1/kv."""
 
     rows: list[LiveRow]
@@ -29,3 +29,5 @@ class PackedPage(Struct, frozen=True):
     """The `after` parameter for the next page, or None on the last page."""
     now_ms: int
     """The node's clock in Unix milliseconds, from which the time until a value expires is computed."""
+    snapshot: str | None = None
+    """The `snapshot` parameter for the next page of a snapshot listing."""
