@@ -8,8 +8,8 @@ KvstoreError
 │   ├── BadRequest              the request is invalid, so a retry will not help
 │   │   ├── NeedsStrong         the request requires the strong consistency level
 │   │   ├── BadFence            the fencing token is malformed or was never issued
-│   │   ├── Unsupported         the engine, such as etcd, lacks the requested feature
-│   │   └── TooLarge            a value, a batch or a transaction exceeds a size limit
+│   │   ├── Unsupported         the engine, such as etcd, or an older node lacks the feature
+│   │   └── TooLarge            a value, a batch, a transaction or a snapshot exceeds a size limit
 │   ├── NotAllowed              authentication failed, or a permission is missing
 │   ├── Unavailable             a temporary failure; a later retry may succeed
 │   │   ├── QuorumUnavailable   too few replicas are reachable
@@ -134,7 +134,7 @@ class BadFence(BadRequest):
 
 
 class Unsupported(BadRequest):
-    """The engine that holds the data, such as etcd, does not support the request. See docs/guides/engines.md."""
+    """An engine such as etcd (see docs/guides/engines.md), or a node of an older release, lacks the feature."""
 
     code = "unsupported"
 
@@ -145,7 +145,7 @@ class Unsupported(BadRequest):
 
 
 class TooLarge(BadRequest):
-    """A value, a batch or a transaction exceeds a size limit."""
+    """A value, a batch, a transaction or a snapshot listing exceeds a size limit."""
 
     code = "too-large"
 

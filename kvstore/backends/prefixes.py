@@ -7,6 +7,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from kvstore.backends import snapshots
 from kvstore.backends.store import CallOptions, Store
 from kvstore.errors import KvstoreError, OutcomeUnknown
 
@@ -14,8 +15,12 @@ Progress = Callable[[int], object]
 """A callback that receives the number of keys processed so far. It runs on the client's loop and must not block."""
 
 
-async def count(store: Store, prefix: str, options: CallOptions, progress: Progress | None) -> int:
-    """Return the number of keys that start with `prefix`."""
+async def count(
+    store: Store, prefix: str, options: CallOptions, progress: Progress | None, *, snapshot: bool = False
+) -> int:
+    """Return the number of keys that start with `prefix`. With `snapshot`, count them at one moment."""
+    if snapshot:
+        return await snapshots.read(store, options, lambda at_snapshot: count(store, prefix, at_snapshot, progress))
     total = 0
     after = None
     while True:

@@ -34,6 +34,18 @@ TEMPORARY_ERRORS = (Unavailable, NoNodeReachable, OutcomeUnknown)
 """The errors that indicate an outage. A lock operation that failed with one of them may succeed later."""
 
 
+class Snapshot(Struct):
+    """The moment that all pages of one listing or count show. The store fills it in when it reads the first page.
+
+    A store that cannot read a later page from that moment raises the error `snapshot-gone`. See snapshots.py.
+    """
+
+    id: str = ""
+    """The store's own description of the moment."""
+    release: Callable[[], Awaitable[object]] | None = None
+    """Frees what the store keeps for the remaining pages, if it keeps anything."""
+
+
 class CallOptions(Struct, frozen=True):
     """The options of one call, such as its consistency level and its timeout. None selects the store's default."""
 
@@ -49,6 +61,8 @@ class CallOptions(Struct, frozen=True):
     """A version that the caller already has. A read returns None unless the key has a newer version."""
     session: SessionVersions | None = None
     """The key versions that the caller has seen so far, which guarantee read-your-writes and monotonic reads."""
+    snapshot: Snapshot | None = None
+    """The moment from which page() and count_page() read, instead of the current state."""
 
 
 class ListOptions(Struct, frozen=True):
@@ -166,6 +180,7 @@ class Store(Protocol):
         """Return up to `limit` (1 to 1,000) entries that start with `prefix` and follow `after` in the listing's order.
 
         A page may be short or empty even though more pages follow. Only `next` tells whether it is the last one.
+        With `options.snapshot`, `limit` may be higher, and the store chooses the size of the page.
         """
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:

@@ -86,6 +86,8 @@ PUT_ENTRY = upsert("entries", ("key", *_WRITTEN), _WRITTEN)
 DROP_ENTRY = "DELETE FROM entries WHERE key = ?"
 EXPIRED = """SELECT key FROM entries INDEXED BY entries_that_expire
     WHERE expires_at_ms > 0 AND expires_at_ms <= ? ORDER BY expires_at_ms LIMIT ?"""
+NEXT_EXPIRY = """SELECT min(expires_at_ms) FROM entries INDEXED BY entries_that_expire
+    WHERE expires_at_ms > 0 AND expires_at_ms > ?"""
 _LIVE_IN_RANGE = "key >= ? AND key < ? AND length(value) IS NOT NULL"
 """Selects the keys of a range that are not deleted. With length(), SQLite does not read the values."""
 ANY_ENTRY = f"SELECT 1 FROM entries WHERE {_LIVE_IN_RANGE} LIMIT 1"

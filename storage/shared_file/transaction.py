@@ -114,6 +114,11 @@ class ReadTransaction:
         """Return up to `limit` keys whose TTL has run out at `now_ms`, earliest expiry first."""
         return [key for (key,) in self._connection.execute(schema.EXPIRED, (now_ms, limit)).fetchall()]
 
+    def next_expiry_ms(self, now_ms: int) -> int | None:
+        """Return the earliest expiry time after `now_ms`, or None if no key expires later."""
+        expires_at_ms: int | None = self._connection.execute(schema.NEXT_EXPIRY, (now_ms,)).fetchone()[0]
+        return expires_at_ms
+
     def register(self, key: bytes) -> RegisterRow:
         """Return an internal record, such as the state of a lock, or an empty RegisterRow if there is none. Raises
         EntryCorrupt.

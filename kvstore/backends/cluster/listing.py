@@ -1,47 +1,106 @@
-"""Requests one page of a listing from a cluster, and decodes it."""
+"""Requests one page of a listing or a count from a cluster, and decodes it."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from kvstore.api.durations import seconds_until
 from kvstore.api.list_pages import LARGE_PAGES, PACKED_PAGE_TYPE, PackedPage
-from kvstore.api.paths import LISTING
+from kvstore.api.paths import COUNT, LISTING
 from kvstore.backends.cluster.encoding import responses
+from kvstore.backends.cluster.encoding.responses import Result
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_with_new_listing_options
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.store import ListOptions, ReceivedPage
+from kvstore.backends.store import ListOptions, PageCount, ReceivedPage, Snapshot
+from kvstore.errors import Unavailable, Unsupported
 from kvstore.values import Entry, ListPage, common_prefix_entry
 
 _ACCEPT = {"Accept": f"{PACKED_PAGE_TYPE}, application/json"}
 """Asks for the compact form of a page. Older nodes respond in JSON, and reject a header that excludes JSON."""
 _ACCEPT_LARGE = {"Accept": f"{PACKED_PAGE_TYPE};{LARGE_PAGES}, application/json"}
+RELEASE_TIMEOUT_S = 0.5
+"""The timeout for freeing a snapshot early. It is short, because the caller waits, and an idle snapshot ends anyway."""
+_Continuation = tuple[str | None, str | None]
+"""The fields `next` and `snapshot` of a response."""
+_OLDER_MEMBER = "not-yet-supported"
 _decode_packed = msgpack.Decoder(PackedPage).decode
 
 
 async def fetch_page(
-    nodes: Nodes, query: Mapping[str, str], listing: ListOptions, timeout_s: float, *, is_large: bool
+    nodes: Nodes,
+    query: Mapping[str, str],
+    listing: ListOptions,
+    snapshot: Snapshot | None,
+    timeout_s: float,
+    *,
+    is_large: bool,
 ) -> ReceivedPage:
     """Return the page that `query` and `listing` select. Raise Unsupported if no node knows the listing's options."""
     reverse = "true" if listing.reverse else ""
     texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
     parameters = {name: text for name, text in texts.items() if text}
     request = Request("GET", LISTING, {**query, **parameters}, _ACCEPT_LARGE if is_large else _ACCEPT)
-    response = await send_with_new_listing_options(nodes, request, timeout_s, parameters)
-    return responses.decode_response(response, _received_page_of, is_read=True)
+    return await _fetch(nodes, request, parameters, snapshot, timeout_s, _received_page_of)
 
 
-def _received_page_of(response: NodeResponse) -> ReceivedPage:
+async def fetch_count(nodes: Nodes, query: Mapping[str, str], snapshot: Snapshot | None, timeout_s: float) -> PageCount:
+    """Return the number of keys in the page that `query` selects, and the key after which to continue."""
+    return await _fetch(nodes, Request("GET", COUNT, query, is_open_ended=True), (), snapshot, timeout_s, _count_of)
+
+
+async def _fetch(
+    nodes: Nodes,
+    request: Request,
+    new_options: Collection[str],
+    snapshot: Snapshot | None,
+    timeout_s: float,
+    decode: Callable[[NodeResponse], tuple[Result, _Continuation]],
+) -> Result:
+    """Send the request for a page. With a snapshot, read the page from it, and note its id for the next page."""
+    if snapshot is None:
+        response = await send_with_new_listing_options(nodes, request, timeout_s, new_options)
+        return responses.decode_response(response, decode, is_read=True)[0]
+    request = replace(request, query={**request.query, "snapshot": snapshot.id or "true"}, lasting_code=_OLDER_MEMBER)
+    try:
+        response = await send_with_new_listing_options(nodes, request, timeout_s, [*new_options, "snapshot"])
+    except Unavailable as error:
+        if error.code != _OLDER_MEMBER:
+            raise
+        raise Unsupported(error.detail, status=error.status, feature="snapshot") from error
+
+    def decode_and_note_id(response: NodeResponse) -> Result:
+        result, (next_after, snapshot_id) = decode(response)
+        snapshot.release = None
+        if next_after is not None:
+            if not snapshot_id:
+                raise KeyError("snapshot")
+            snapshot.id = snapshot_id
+            query = {name: text for name, text in request.query.items() if name == "prefix"}
+            release = Request("GET", COUNT, {**query, "snapshot": snapshot_id, "release": "true"})
+            snapshot.release = partial(nodes.send, release, min(timeout_s, RELEASE_TIMEOUT_S))
+        return result
+
+    return responses.decode_response(response, decode_and_note_id, is_read=True)
+
+
+def _count_of(response: NodeResponse) -> tuple[PageCount, _Continuation]:
+    count, next_after = responses.page_count_of("count", response)
+    return (count, next_after), (next_after, response.json().get("snapshot"))
+
+
+def _received_page_of(response: NodeResponse) -> tuple[ReceivedPage, _Continuation]:
     if not response.headers.get("Content-Type", "").startswith(PACKED_PAGE_TYPE):
-        return ReceivedPage.of(responses.page_of(response))
+        received = ReceivedPage.of(responses.page_of(response))
+        return received, (received.next, response.json().get("snapshot"))
     page = _decode_packed(response.body)
     largest = max([len(row.value) for row in page.rows if row.value], default=0)
     decode = partial(responses.decode_response, response, partial(_page_of, page), is_read=True)
-    return ReceivedPage(page.next, len(page.rows), largest, decode)
+    return ReceivedPage(page.next, len(page.rows), largest, decode), (page.next, page.snapshot)
 
 
 def _page_of(page: PackedPage, response: NodeResponse) -> ListPage:

@@ -74,6 +74,8 @@ class Request(Struct, frozen=True):
     """
     is_open_ended: bool = False
     """Whether the node works on the request for up to half of its timeout, and then says where to continue."""
+    lasting_code: str | None = None
+    """The code of an otherwise temporary error after which this request is not sent to the same node again."""
 
     @property
     def is_read(self) -> bool:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api.addresses import parse_endpoints
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.paths import BATCH, COUNT, HELD_LOCKS, LISTING, is_generated_key
+from kvstore.api.paths import BATCH, HELD_LOCKS, LISTING, is_generated_key
 from kvstore.backends.cluster.encoding import responses, sessions
 from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_idempotency_key
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
@@ -208,8 +208,11 @@ class HttpStore:
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with this prefix. Return the count and the key after which to continue."""
-        request = Request("GET", COUNT, query_of(options, prefix=prefix or None, after=after), is_open_ended=True)
-        return await self._send(request, options.timeout_s, partial(responses.page_count_of, "count"))
+        from kvstore.backends.cluster import listing as node_listing  # noqa: PLC0415 - for a fast CLI start
+
+        query = query_of(options, prefix=prefix or None, after=after)
+        timeout_s = self.timeout_s if options.timeout_s is None else options.timeout_s
+        return await node_listing.fetch_count(self._nodes, query, options.snapshot, timeout_s)
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys with this prefix. Return the count and the key after which the next page starts.
@@ -262,11 +265,15 @@ class HttpStore:
         """Return one page of the keys with this prefix, before its entries are built."""
         from kvstore.backends.cluster import listing as node_listing  # noqa: PLC0415 - for a fast CLI start
 
+        if options.snapshot is not None:
+            limit = min(limit, LIST_LIMIT_MAX)
         query = query_of(
             options, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit
         )
         timeout_s = self.timeout_s if options.timeout_s is None else options.timeout_s
-        return await node_listing.fetch_page(self._nodes, query, listing, timeout_s, is_large=is_large)
+        return await node_listing.fetch_page(
+            self._nodes, query, listing, options.snapshot, timeout_s, is_large=is_large
+        )
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes of the keys with this prefix, and switch to another node if the stream breaks."""

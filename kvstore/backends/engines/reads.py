@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from kvstore.api.error_mapping import expires_in_s
 from kvstore.api.limits import BATCH_BYTES_MAX, LIST_LIMIT_MAX, VALUE_BYTES_MAX
+from kvstore.backends import snapshots
 from kvstore.backends.engines import expiry, layout
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
-from kvstore.backends.engines.engine import Cell, Engine, Found
+from kvstore.backends.engines.engine import Cell, Compacted, Engine, Found
 from kvstore.backends.engines.layout import METADATA, RESERVED
 from kvstore.backends.engines.reverse_scan import start_of_last_keys
 from kvstore.backends.list_cursor import ListCursor, end_of_subtree
@@ -21,6 +23,8 @@ from kvstore.errors import NotAllowed, OutcomeUnknown
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
 from kvstore.values import Entry, ListPage, common_prefix_entry
+
+T = TypeVar("T")
 
 FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
 """The number of keys that the first range read of a listing page requests. They fit even if all values are huge."""
@@ -68,14 +72,23 @@ async def scan_all(
         first = found.next
 
 
+class Moment(NamedTuple):
+    """The revision at which all pages of a snapshot are read, and the time that decides which values have expired."""
+
+    revision: int
+    now_ms: int
+
+
 class PageScanner:
     """Reads one page of a listing from an engine, and skips reserved and expired keys."""
 
-    def __init__(self, call: EngineCall, level: Level, cursor: ListCursor) -> None:
+    def __init__(self, call: EngineCall, level: Level, cursor: ListCursor, moment: Moment | None = None) -> None:
         self._call = call
         self._level = level
         self._is_strong = level is Level.STRONG
         self._cursor = cursor
+        self._moment = moment
+        self._at = moment.revision if moment else 0
         self._scan_keys_max = SCAN_KEYS_MAX
         self._last_subtree = b""
         self._near_ends: list[bytes] = []
@@ -86,7 +99,7 @@ class PageScanner:
         keys: list[str] = []
         while len(keys) < LIST_LIMIT_MAX and (span := self._next_span()):
             limit = LIST_LIMIT_MAX - len(keys)
-            found, metadata_cells = await self._call.retry(self._scan_keys, span, limit)
+            found, metadata_cells = await self._retry(self._scan_keys, span, limit)
             keys += [cell.key.decode() for cell in self._advance(span, found, metadata_cells, limit)]
         return keys, self._next_after()
 
@@ -110,7 +123,7 @@ class PageScanner:
                     cursor.pass_range(*span)
                     continue
                 span = start, span[1]
-            if (result := await call.retry(self._scan_with_metadata, span, scan_limit)) is None:
+            if (result := await self._retry(self._scan_with_metadata, span, scan_limit)) is None:
                 continue
             found, metadata_cells = result
             cells = self._advance(span, found, metadata_cells, wanted)
@@ -139,6 +152,8 @@ class PageScanner:
     def _next_span(self) -> Span | None:
         """Return the range to scan next, or None at the end of the listing or after half of the call's timeout."""
         cursor = self._cursor
+        if self._moment is not None and not self._at:  # The engine had no commit yet, and 0 would mean "now".
+            cursor.pass_range(cursor.first, cursor.end)
         if cursor.after is not None and self._call.remaining_s < self._call.timeout_s / 2:
             return None
         if not (spans := self._remaining_spans()):
@@ -158,13 +173,30 @@ class PageScanner:
     def _next_after(self) -> str | None:
         return self._cursor.next if self._remaining_spans() else None
 
+    async def _retry(self, scan: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+        """Retry a scan like EngineCall.retry(), but end a snapshot whose revision has been compacted."""
+
+        async def attempt() -> T:
+            try:
+                return await scan(*arguments)
+            except Compacted as error:
+                if self._moment is None:
+                    raise
+                raise snapshots.gone_error(f"{self._call.name} has compacted the revision of the snapshot.") from error
+
+        return await self._call.retry(attempt)
+
     async def _probe(self, first: bytes, end: bytes, limit: int) -> Found:
-        call = self._call
-        return await call.retry(call.engine.scan, first, end, limit, is_strong=self._is_strong, with_values=False)
+        return await self._retry(self._scan_without_values, first, end, limit)
+
+    async def _scan_without_values(self, first: bytes, end: bytes, limit: int) -> Found:
+        return await self._call.engine.scan(
+            first, end, limit, is_strong=self._is_strong, at=self._at, with_values=False
+        )
 
     async def _scan_keys(self, span: Span, limit: int) -> tuple[Found, dict[bytes, Cell]]:
         """Scan keys without their values, and read metadata only for keys that have a lease and so can expire."""
-        found = await self._call.engine.scan(*span, limit, is_strong=self._is_strong, with_values=False)
+        found = await self._scan_without_values(*span, limit)
         try:
             return found, await self._read_metadata([cell for cell in found.cells if cell.lease], found.revision)
         except NotAllowed:  # A user who may not read metadata can still count keys.
@@ -181,9 +213,9 @@ class PageScanner:
         limit = min(limit, self._scan_keys_max)
         try:
             if self._cursor.is_reverse:
-                found = await scan_all(engine, *span, is_strong=self._is_strong, scan_limit=limit)
+                found = await scan_all(engine, *span, is_strong=self._is_strong, at=self._at, scan_limit=limit)
             else:
-                found = await engine.scan(*span, limit, is_strong=self._is_strong, with_values=True)
+                found = await engine.scan(*span, limit, is_strong=self._is_strong, at=self._at, with_values=True)
         except (asyncio.CancelledError, OutcomeUnknown):  # The response may be too large to arrive in time.
             self._scan_keys_max = max(1, limit // FIRST_SCAN_KEYS)
             raise
@@ -211,7 +243,7 @@ class PageScanner:
                 skipped,
                 self._call.name,
             )
-        now_ms = self._call.now_ms()
+        now_ms = self._moment.now_ms if self._moment else self._call.now_ms()
         listed: list[Cell] = []
         subtree = None
         for cell in reversed(visible) if cursor.is_reverse else visible:

@@ -19,6 +19,7 @@ from kvstore.api import validation
 from kvstore.api.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operations import returns_stored_value
 from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
 from kvstore.backends import local_ops
@@ -31,7 +32,7 @@ from kvstore.backends.engines.engine import Engine, Write
 from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.leases import LeaseCache
-from kvstore.backends.engines.reads import PageScanner
+from kvstore.backends.engines.reads import Moment, PageScanner
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, with_commit_version
 from kvstore.backends.events import EventBatch
@@ -136,13 +137,14 @@ class EngineStore(LocalStore):
         listing: ListOptions = PLAIN_LISTING,
     ) -> values.ListPage:
         """Return one page of the keys with a prefix."""
-        return await self._scanner(ListCursor(prefix, after, listing), options).page(
-            validation.limit(limit), with_values
-        )
+        scanner = await self._scanner(ListCursor(prefix, after, listing), options)
+        count = validation.limit(limit) if options.snapshot is None else min(limit, LIST_LIMIT_MAX)
+        return await scanner.page(count, with_values)
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with a prefix, without fetching their values."""
-        keys, next_after = await self._scanner(ListCursor(prefix, after), options).keys()
+        scanner = await self._scanner(ListCursor(prefix, after), options)
+        keys, next_after = await scanner.keys()
         return len(keys), next_after
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
@@ -244,9 +246,17 @@ class EngineStore(LocalStore):
         call = self._call(options.timeout_s, is_read=True)
         return (await call.retry(call.engine.read, [layout.DELETED])).revision
 
-    def _scanner(self, cursor: ListCursor, options: CallOptions) -> PageScanner:
+    async def _scanner(self, cursor: ListCursor, options: CallOptions) -> PageScanner:
         call = self._call(options.timeout_s, is_read=True)
-        return PageScanner(call, self._consistency_level(options), cursor)
+        level = self._consistency_level(options)
+        if (snapshot := options.snapshot) is None:
+            return PageScanner(call, level, cursor)
+        if not snapshot.id:
+            # The time is taken first. A later time could hide a value whose TTL was extended after the revision.
+            started_ms = wall_ms()
+            found = await call.retry(call.engine.read, [layout.DELETED])
+            snapshot.id = f"{found.revision} {started_ms + call.clock_offset_ms}"
+        return PageScanner(call, level, cursor, Moment(*map(int, snapshot.id.split())))
 
     async def _check_supported(self, call: EngineCall, operation: ValidatedOp) -> None:
         """Raise Unsupported if the operation names a reserved key, or a TTL that is too short for the engine."""

@@ -12,6 +12,7 @@ from itertools import islice
 
 from kvstore.api.durations import seconds_until
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends import snapshots
 from kvstore.backends.file.entries import NeedsWriteTransaction
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.store import PageCount
@@ -27,16 +28,37 @@ DELETED_ROWS_MAX = 20_000
 """The most keys that one transaction deletes. Other processes wait for it, for about a tenth of a second."""
 COUNTED_ROWS_MAX = 20_000
 """The most keys that one transaction counts. Writers wait for it, for about a twentieth of a second."""
+SNAPSHOT_ROWS_MAX = 100_000
+"""The most keys that one transaction of a snapshot reads. Writers wait for it, for up to about half a second."""
+SNAPSHOT_VALUE_BYTES_MAX = 64 << 20
+"""The size of the values after which one transaction of a snapshot ends, for the same reason."""
 
 
-def page(file: ReadTransaction, cursor: ListCursor, limit: int, with_values: bool, now_ms: int) -> ListPage:
+def snapshot_id(file: ReadTransaction, first_page_id: str, now_ms: int) -> str:
+    """Return an id that changes with every write and every expiry. Raise `snapshot-gone` if it has changed.
+
+    A file keeps no old versions, and a reader blocks all writers. A snapshot that is too large for one transaction
+    therefore succeeds only if the file does not change between its pages.
+    """
+    current_id = f"{file.last_version()}-{file.next_expiry_ms(now_ms)}"
+    if first_page_id not in ("", current_id):
+        raise snapshots.gone_error(
+            f"The file changed during the listing. While a file is being written, a snapshot can have at most "
+            f"{SNAPSHOT_ROWS_MAX:,} keys and {SNAPSHOT_VALUE_BYTES_MAX >> 20} MiB of values."
+        )
+    return current_id
+
+
+def page(
+    file: ReadTransaction, now_ms: int, cursor: ListCursor, limit: int, with_values: bool, value_bytes_max: int
+) -> ListPage:
     """Return the next page of a listing. The page ends early, and may be empty, after many expired keys."""
     entries: list[Entry] = []
     size = 0
     deletions_left = _deleted_rows_max(file)
 
     def is_full() -> bool:
-        has_reached_a_limit = len(entries) == limit or size >= PAGE_VALUE_BYTES_MAX or deletions_left <= 0
+        has_reached_a_limit = len(entries) == limit or size >= value_bytes_max or deletions_left <= 0
         return has_reached_a_limit and cursor.after is not None
 
     while not (is_full() or cursor.is_done):  # Each round reads up to the next subtree, which the next round skips.
@@ -67,10 +89,10 @@ def page(file: ReadTransaction, cursor: ListCursor, limit: int, with_values: boo
     return ListPage(tuple(entries), cursor.next if file.has_keys(cursor.first, cursor.end) else None)
 
 
-def count_page(file: ReadTransaction, cursor: ListCursor, now_ms: int) -> PageCount:
+def count_page(file: ReadTransaction, now_ms: int, cursor: ListCursor, rows_max: int) -> PageCount:
     """Count the next keys of a range. The page ends early once it has deleted many expired keys."""
     expired_limit = _deleted_rows_max(file) if isinstance(file, WriteTransaction) else 1
-    count, expired, last_key = file.count(cursor.first, cursor.end, COUNTED_ROWS_MAX, now_ms, expired_limit)
+    count, expired, last_key = file.count(cursor.first, cursor.end, rows_max, now_ms, expired_limit)
     if isinstance(file, WriteTransaction):
         file.delete_rows(expired, now_ms, only_expired=True)
     elif expired:

@@ -157,9 +157,9 @@ class FileStore(LocalStore):
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with a prefix."""
         self._consistency_level(options)
-        now_ms = self._clock.wall_ms()
-        return await self._read_or_write(
-            partial(file_listing.count_page, cursor=ListCursor(prefix, after), now_ms=now_ms), options.timeout_s
+        rows_max = file_listing.COUNTED_ROWS_MAX if options.snapshot is None else file_listing.SNAPSHOT_ROWS_MAX
+        return await self._read_page(
+            partial(file_listing.count_page, cursor=ListCursor(prefix, after), rows_max=rows_max), options
         )
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
@@ -187,11 +187,27 @@ class FileStore(LocalStore):
         """Return one page of the keys with a prefix."""
         self._consistency_level(options)
         cursor = ListCursor(prefix, after, listing)
-        count = validation.limit(limit)
-        now_ms = self._clock.wall_ms()
-        return await self._read_or_write(
-            lambda file: file_listing.page(file, copy(cursor), count, with_values, now_ms), options.timeout_s
+        if options.snapshot is None:
+            count, size = validation.limit(limit), file_listing.PAGE_VALUE_BYTES_MAX
+        else:
+            count, size = min(limit, file_listing.SNAPSHOT_ROWS_MAX), file_listing.SNAPSHOT_VALUE_BYTES_MAX
+        return await self._read_page(
+            lambda file, now_ms: file_listing.page(file, now_ms, copy(cursor), count, with_values, size), options
         )
+
+    async def _read_page(self, work: Callable[[ReadTransaction, int], T], options: CallOptions) -> T:
+        """Call `work` with a transaction and the current time, to read one page of a listing or a count."""
+        if (snapshot := options.snapshot) is None:
+            now_ms = self._clock.wall_ms()
+            return await self._read_or_write(lambda file: work(file, now_ms), options.timeout_s)
+
+        def read_from_snapshot(file: ReadTransaction) -> tuple[str, T]:
+            file.last_version()  # The first read locks the file, and only then is the time that of its contents.
+            now_ms = self._clock.wall_ms()
+            return file_listing.snapshot_id(file, snapshot.id, now_ms), work(file, now_ms)
+
+        snapshot.id, page = await self._read_or_write(read_from_snapshot, options.timeout_s)
+        return page
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes that any process makes to the keys with a prefix."""

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.list_pages import LARGE_PAGE_FACTOR
+from kvstore.backends import snapshots
 from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, PrefetchingStore, ReceivedPage, StoreOpener
 from kvstore.values import Entry
 
@@ -28,7 +29,7 @@ LOOP_ITERATIONS_TO_SEND = 2
 
 
 class KeyPager:
-    """A cursor over the keys with a prefix. Each page is read on demand, so the listing is not a snapshot."""
+    """A cursor over the keys with a prefix. It reads each page on demand, or a snapshot as a single page."""
 
     def __init__(
         self,
@@ -40,6 +41,7 @@ class KeyPager:
         *,
         values: bool,
         listing: ListOptions = PLAIN_LISTING,
+        snapshot: bool = False,
     ) -> None:
         self._open_store = open_store
         self._prefix = prefix
@@ -47,6 +49,7 @@ class KeyPager:
         self._options = options
         self._values = values
         self._listing = listing
+        self._snapshot = snapshot
         self._remaining = limit
         self._page_keys = FIRST_PAGE_KEYS
         self.is_over = limit is not None and limit <= 0
@@ -107,9 +110,13 @@ class KeyPager:
         )
 
     async def _fetch(self, is_large: bool = False) -> ReceivedPage:
+        store = await self._open_store()
+        if self._snapshot:
+            whole = self._prefix, self._after, self._remaining, self._options
+            page = await snapshots.collect(store, *whole, with_values=self._values, listing=self._listing)
+            return ReceivedPage.of(page)
         limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
         arguments = self._prefix, self._after, limit, self._options
-        store = await self._open_store()
         if isinstance(store, PrefetchingStore):
             return await store.receive_page(
                 *arguments, with_values=self._values, listing=self._listing, is_large=is_large

@@ -28,6 +28,7 @@ class ListingOptions(TypedDict, total=False):
     start: str | None
     end: str | None
     reverse: bool
+    snapshot: bool
     consistency: Consistency | None
     r: Count | None
     timeout: Duration | None

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Literal, Unpack, overload
 
-from kvstore.backends import prefixes
+from kvstore.backends import prefixes, snapshots
 from kvstore.backends.arguments import (
     to_limit,
     to_list_options,
@@ -43,6 +43,7 @@ class AsyncPrefixes(ClientBase):
         end: str | None = None,
         reverse: bool = False,
         delimiter: str | None = None,
+        snapshot: bool = False,
         consistency: Consistency | None = None,
         r: Count | None = None,
         timeout: Duration | None = None,
@@ -62,6 +63,8 @@ class AsyncPrefixes(ClientBase):
             reverse: If True, list the keys in descending order.
             delimiter: List one level of a hierarchy. The keys that contain this text after `prefix` are replaced by one
                 entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
+            snapshot: If True, list the keys as they were at one moment, as in `list()`. The whole listing then arrives
+                as one page.
             consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
                 consistency level.
             r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
@@ -73,6 +76,8 @@ class AsyncPrefixes(ClientBase):
             A cursor over the pages of the listing. Await the cursor's `next_page()` to get each page as a tuple of
                 entries, until the cursor's `is_over` is True. A page may be empty even though more pages follow.
         """
+        if snapshot:
+            snapshots.require_strong(consistency)
         return KeyPager(
             self._open_store,
             to_prefix("prefix", prefix),
@@ -81,6 +86,7 @@ class AsyncPrefixes(ClientBase):
             self._call_options(consistency, timeout, r=r),
             values=values,
             listing=to_list_options(start, end, reverse, delimiter),
+            snapshot=snapshot,
         )
 
     @overload
@@ -102,13 +108,15 @@ class AsyncPrefixes(ClientBase):
         end: str | None = None,
         reverse: bool = False,
         delimiter: str | None = None,
+        snapshot: bool = False,
         consistency: Consistency | None = None,
         r: Count | None = None,
         timeout: Duration | None = None,
     ) -> AsyncIterator[Entry]:
         """Iterate over the keys that start with a prefix, in byte order.
 
-        The keys are fetched one page at a time during the iteration, so the listing is not a snapshot.
+        By default the keys are fetched one page at a time during the iteration, so the listing may show only a part of
+        a concurrent transaction. Pass `snapshot=True` to see one moment.
 
         Args:
             prefix: List only the keys that start with this text. By default all keys are listed.
@@ -121,6 +129,10 @@ class AsyncPrefixes(ClientBase):
             reverse: If True, list the keys in descending order.
             delimiter: List one level of a hierarchy. The keys that contain this text after `prefix` are replaced by one
                 entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
+            snapshot: If True, list the keys as they were at one moment during the call. The listing shows every
+                transaction completely or not at all, and every strong write that finished before the call. It is
+                strong whatever the client's default level. The client reads all entries before it yields the first,
+                and holds up to 256 MiB of them in memory.
             consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
                 consistency level.
             r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
@@ -132,6 +144,9 @@ class AsyncPrefixes(ClientBase):
             One `Entry` per key, or per common prefix.
 
         Raises:
+            TooLarge: The range is too large for a snapshot.
+            NeedsStrong: `snapshot` is True, and `consistency` is "weak" or "eventual".
+            Unsupported: `snapshot` is True, and a node runs an older release.
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
@@ -144,6 +159,7 @@ class AsyncPrefixes(ClientBase):
             end=end,
             reverse=reverse,
             delimiter=delimiter,
+            snapshot=snapshot,
             consistency=consistency,
             r=r,
             timeout=timeout,
@@ -157,15 +173,18 @@ class AsyncPrefixes(ClientBase):
         self,
         prefix: str = "",
         *,
+        snapshot: bool = False,
         progress: prefixes.Progress | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Count the keys that start with a prefix. The keys are counted page by page, so the count is not a snapshot.
+        """Count the keys that start with a prefix.
 
         Args:
             prefix: Count only the keys that start with this text. By default all keys are counted.
+            snapshot: If True, count the keys that existed at one moment, as in `list()`. By default the keys are
+                counted page by page, so a key that moves meanwhile may be counted twice or not at all.
             progress: A function that is called after each page of keys with the number of keys counted so far. The
                 progress function must not block or call the client.
             consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
@@ -184,7 +203,9 @@ class AsyncPrefixes(ClientBase):
         """
         prefix = to_text("prefix", prefix)
         options = self._call_options(consistency, timeout, r=r)
-        return await prefixes.count(await self._open_store(), prefix, options, progress)
+        if snapshot:
+            snapshots.require_strong(consistency)
+        return await prefixes.count(await self._open_store(), prefix, options, progress, snapshot=snapshot)
 
     async def delete_prefix(
         self,

@@ -167,7 +167,8 @@ class RetryPolicy:
         self._delays_s[endpoint] = BACKOFF.next_delay_s(self._delays_s.get(endpoint, BACKOFF.first_s))
         pause_s = BACKOFF.with_jitter(self._delays_s[endpoint], self._pool.random.uniform)
         pause_s = max(pause_s, error.fields.get("retry_after", 0.0))
-        skip_endpoint = not (self._pool.retry or self._is_in_doubt) or "is_lasting" in error.fields
+        is_lasting = "is_lasting" in error.fields or error.code == request.lasting_code
+        skip_endpoint = not (self._pool.retry or self._is_in_doubt) or is_lasting
         self.not_before_s[endpoint] = math.inf if skip_endpoint else self._now_s() + pause_s
 
     def _interpret_foreign_404(self, error: KvstoreError) -> KvstoreError:

@@ -1,0 +1,125 @@
+"""Reads a range of keys as it was at one moment, and starts again if the store loses that moment."""
+
+from __future__ import annotations
+
+import math
+import random
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from kvstore.api import validation
+from kvstore.backends.scheduling import waits
+from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, Snapshot, Store
+from kvstore.cluster.runtime.backoff import BackoffSchedule
+from kvstore.errors import ConditionFailed, KvstoreError, ReadTimedOut, TooLarge
+from kvstore.values import Entry, ListPage
+
+T = TypeVar("T")
+
+GONE = "snapshot-gone"
+"""The error code of a page that a store cannot read from the snapshot."""
+LISTING_BYTES_MAX = 256 << 20
+"""The most memory that the entries of one snapshot listing may take. The client holds all of them at once."""
+ENTRY_OVERHEAD_BYTES = 300
+"""The approximate memory that an entry takes in addition to its key, its value and its content type."""
+BACKOFF = BackoffSchedule(first_s=0.002, max_s=0.5, jitter=(0.5, 1.0))
+"""The pauses before a listing starts again. The first is short, because one restart is normal on a busy prefix."""
+
+
+def gone_error(reason: str) -> ConditionFailed:
+    """Return the error with which a store makes a snapshot listing start again."""
+    return ConditionFailed(reason, code=GONE)
+
+
+def require_strong(consistency: str | None) -> None:
+    """Raise NeedsStrong if the caller has asked for a snapshot at another level than strong."""
+    if consistency:
+        validation.require_strong("snapshot listing", validation.level(consistency), "read")
+
+
+async def read(store: Store, options: CallOptions, read_pages: Callable[[CallOptions], Awaitable[T]]) -> T:
+    """Call `read_pages` with options that make all its pages show one moment, and return its result.
+
+    If the store loses the snapshot, `read_pages` is called again, and must discard the pages of the earlier call.
+    Raise ReadTimedOut if that still happens one timeout after the first restart.
+    """
+    timeout_s = store.timeout_s if options.timeout_s is None else options.timeout_s
+    deadline_s = math.inf
+    pause_s = BACKOFF.first_s
+    restart = ""
+    while True:
+        snapshot = Snapshot(restart)
+        try:
+            result = await read_pages(replace(options, consistency="strong", snapshot=snapshot))
+        except TooLarge:
+            await _release(snapshot)
+            raise
+        except ConditionFailed as error:
+            if error.code != GONE:
+                raise
+            deadline_s = min(deadline_s, waits.now_s() + timeout_s)
+            if waits.now_s() + pause_s > deadline_s:
+                raise ReadTimedOut(
+                    f"Timeout: the snapshot listing had to start again for {timeout_s:g} s, and did not finish. "
+                    f"Try again with a longer timeout or a narrower prefix. The last reason was: {error}"
+                ) from error
+            restart = str(error.fields.get("restart") or "")
+            await waits.sleep(BACKOFF.with_jitter(pause_s, random.uniform))
+            pause_s = BACKOFF.next_delay_s(pause_s)
+        else:
+            await _release(snapshot)
+            return result
+
+
+async def collect(
+    store: Store,
+    prefix: str,
+    after: str | None,
+    limit: int | None,
+    options: CallOptions,
+    *,
+    with_values: bool,
+    listing: ListOptions = PLAIN_LISTING,
+) -> ListPage:
+    """Return a whole snapshot listing as one page. Raise TooLarge if it exceeds LISTING_BYTES_MAX."""
+    wanted = sys.maxsize if limit is None else limit
+
+    async def read_pages(options: CallOptions) -> ListPage:
+        entries: list[Entry] = []
+        size = 0
+        position = after
+        while True:
+            page = await store.page(
+                prefix, position, wanted - len(entries), options, with_values=with_values, listing=listing
+            )
+            entries += page.entries
+            size += sum(map(_memory_bytes, page.entries))
+            if size > LISTING_BYTES_MAX:
+                raise _too_large_error(prefix, with_values)
+            if (position := page.next) is None or len(entries) >= wanted:
+                return ListPage(tuple(entries), None, page.receipt)
+
+    return await read(store, options, read_pages)
+
+
+async def _release(snapshot: Snapshot) -> None:
+    if snapshot.release is not None:
+        with suppress(KvstoreError):  # The store also frees an idle snapshot by itself.
+            await snapshot.release()
+
+
+def _memory_bytes(entry: Entry) -> int:
+    return ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.content_type) + len(entry.value or b"")
+
+
+def _too_large_error(prefix: str, with_values: bool) -> TooLarge:
+    return TooLarge(
+        f"Range too large: a snapshot listing of {prefix!r} needs more than {LISTING_BYTES_MAX >> 20} MiB of memory. "
+        f"Nothing was returned. Use a narrower prefix or a limit, {'omit the values, ' if with_values else ''}"
+        "or run `kvstore export --snapshot`, which keeps the listing on disk.",
+        limit=LISTING_BYTES_MAX,
+    )
