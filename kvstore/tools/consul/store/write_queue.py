@@ -7,7 +7,7 @@ gateways.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
@@ -20,19 +20,47 @@ OUTAGE_QUEUE_S = 7.0
 """How long a write queues while the writes before it fail. Consul waits this long for a leader."""
 
 
+class _ReadWriteLock:
+    """A lock that is granted in the order of arrival, so that neither readers nor writers starve."""
+
+    def __init__(self) -> None:
+        self._entrance = asyncio.Lock()
+        self._readers = 0
+        self._readers_left = asyncio.Event()
+
+    @asynccontextmanager
+    async def exclusive(self) -> AsyncIterator[None]:
+        async with self._entrance:
+            if self._readers:
+                await self._readers_left.wait()
+            yield
+
+    @asynccontextmanager
+    async def shared(self) -> AsyncIterator[None]:
+        async with self._entrance:
+            self._readers += 1
+            self._readers_left.clear()
+        try:
+            yield
+        finally:
+            self._readers -= 1
+            if not self._readers:
+                self._readers_left.set()
+
+
 class WriteQueue:
-    """Lets one write at a time use a key."""
+    """Gives a key to one request that writes it, or to any number of requests that only check it."""
 
     def __init__(self, pauses: Pauses) -> None:
         self._pauses = pauses
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[str, _ReadWriteLock] = WeakValueDictionary()
         self._is_failing = False
         """True if the most recent write failed because kvstore was unavailable."""
 
     @asynccontextmanager
-    async def writing(self, keys: Iterable[str], deadline: float) -> AsyncIterator[None]:
-        """Wait until no other write of this gateway uses the keys. Raise GatewayError at the deadline."""
-        ordered = sorted(set(keys))  # A fixed order prevents deadlocks.
+    async def turn(self, written: Collection[str], checked: Collection[str], deadline: float) -> AsyncIterator[None]:
+        """Wait for the earlier requests of this gateway that conflict. Raise GatewayError at the deadline."""
+        ordered = sorted({*written, *checked})  # A fixed order prevents deadlocks.
         now = asyncio.get_running_loop().time
         arrival = now()
         message = "Timeout: the request waited too long for other requests to its keys. Nothing was written."
@@ -40,7 +68,8 @@ class WriteQueue:
             try:
                 async with asyncio.timeout_at(deadline):
                     for key in ordered:
-                        await stack.enter_async_context(self._locks.setdefault(key, asyncio.Lock()))
+                        lock = self._locks.setdefault(key, _ReadWriteLock())
+                        await stack.enter_async_context(lock.exclusive() if key in written else lock.shared())
                     if self._is_failing and now() - arrival > OUTAGE_QUEUE_S:
                         raise GatewayError(500, message)
                     await self._pauses.wait(ordered)

@@ -20,7 +20,7 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.errors import ConditionFailed, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import SESSION_ID, KeyEntry
-from kvstore.tools.consul.store.operations import Draft, Operation
+from kvstore.tools.consul.store.operations import WRITE_VERBS, Draft, Operation
 from kvstore.tools.consul.store.pauses import Pauses
 from kvstore.tools.consul.store.sessions import Sessions, decode_session
 from kvstore.tools.consul.store.state_keys import StateKeys
@@ -52,26 +52,32 @@ class Writer:
         keys = {operation.key for operation in operations}
         for key in keys:
             self._keys.refuse_reserved(key)
+        written = {operation.key for operation in operations if operation.verb in WRITE_VERBS}
         locks = [operation for operation in operations if operation.verb == "lock"]
-        session_keys = {self._keys.session(lock.session) for lock in locks if re.fullmatch(SESSION_ID, lock.session)}
         delay_keys = {self._keys.lock_delay(lock.key): lock.key for lock in locks}
+        session_keys = self._session_keys(operations)
+        state_keys = [*session_keys, *delay_keys]
+        # A commit validates what was read, so only a result without a commit needs an atomic read.
+        is_atomic = not written or len(keys) == 1
         deadline = asyncio.get_running_loop().time() + RETRY_S
-        async with self._queue.writing(keys | session_keys, deadline):
+        async with self._queue.turn(written, keys, deadline):
             while True:
-                stored = await read_atomically(self._client, keys)
-                if not await self._release_ended(stored):
-                    state = await self._client.get_many([*session_keys, *delay_keys])
-                    sessions = [session for key in session_keys if (session := decode_session(state.get(key)))]
-                    draft = Draft(
-                        _decode(stored),
-                        {session.id: session.behavior for session in sessions},
-                        frozenset(key for delay_key, key in delay_keys.items() if delay_key in state),
-                    )
+                found = await read_atomically(self._client, keys) if is_atomic else {}
+                found |= await self._client.get_many(state_keys if is_atomic else [*keys, *state_keys])
+                stored = {key: found[key] for key in keys if key in found}
+                sessions = [session for key in session_keys if (session := decode_session(found.get(key)))]
+                behaviors = {session.id: session.behavior for session in sessions}
+                if not await self._release_ended(stored, live=behaviors):
+                    delayed = frozenset(key for delay_key, key in delay_keys.items() if delay_key in found)
+                    draft = Draft(_decode(stored), behaviors, delayed)
                     draft.run(operations)
                     if draft.failures or not draft.changed:
-                        return draft
+                        if is_atomic:
+                            return draft
+                        is_atomic = True
+                        continue
                     conditions = [Compare(key, version=stored.get(key)) for key in keys]
-                    conditions += [Compare(key, exists=True) for key in session_keys]
+                    conditions += [Compare(key, exists=True) for key in self._session_keys(locks)]
                     conditions += [Compare(key, exists=False) for key in delay_keys]
                     with suppress(ConditionFailed):
                         return await self._commit(draft, stored, conditions)
@@ -82,14 +88,22 @@ class Writer:
         for start in range(0, len(keys), KEYS_PER_RELEASE):
             group = keys[start : start + KEYS_PER_RELEASE]
             deadline = asyncio.get_running_loop().time() + RETRY_S
-            async with self._queue.writing(group, deadline):
+            async with self._queue.turn(group, (), deadline):
                 while await self._release_ended(await self._client.get_many(group)):
                     await self._back_off(deadline)
 
-    async def _release_ended(self, stored: Mapping[str, Value]) -> bool:
-        """Try to release the keys whose session has ended. Return True if there were any, which are now outdated."""
+    def _session_keys(self, operations: Iterable[Operation]) -> set[str]:
+        """Return the keys of the sessions that the operations lock with or check."""
+        ids = {operation.session for operation in operations if operation.verb in ("lock", "check-session")}
+        return {self._keys.session(session_id) for session_id in ids if re.fullmatch(SESSION_ID, session_id)}
+
+    async def _release_ended(self, stored: Mapping[str, Value], live: Collection[str] = ()) -> bool:
+        """Try to release the keys whose session has ended. Return True if there were any, which are now outdated.
+
+        The sessions in `live` have just been read, and are not read again.
+        """
         draft = Draft(_decode(stored))
-        ended = await self._sessions.ended(entry.session for entry in draft.entries.values())
+        ended = await self._sessions.ended({entry.session for entry in draft.entries.values()}.difference(live))
         holders = {key: entry.session for key, entry in draft.entries.items() if entry.session in ended}
         if not holders:
             return False

@@ -81,6 +81,40 @@ async def test_an_acquire_fails_if_it_becomes_invalid_just_before_its_commit(cli
     assert await client.count(f"{KEYS.held}{SESSION.id}/") == 0
 
 
+async def test_transactions_that_check_one_key_run_together_and_let_its_writer_in(client):
+    gateway = new_gateway(client)
+    await gateway.sessions.create(SESSION)
+    await gateway.writer.run([Operation("lock", "lock", session=SESSION.id)])
+    check = Operation("check-session", "lock", session=SESSION.id)
+    all_are_committing = asyncio.Barrier(3)
+
+    async def meet():
+        await all_are_committing.wait()
+        gateway.client.before_txn = lambda: asyncio.sleep(0)
+
+    gateway.client.before_txn = meet
+    guarded = [[check, Operation("set", f"data/{number}")] for number in range(4)]
+    requests = [*guarded[:3], [Operation("unlock", "lock", session=SESSION.id)], guarded[3]]
+    async with asyncio.timeout(90):
+        drafts = await asyncio.gather(*map(gateway.writer.run, requests))
+    assert [bool(draft.failures) for draft in drafts] == [False, False, False, False, True]
+
+
+async def test_a_transaction_never_fails_on_a_state_that_did_not_exist(client):
+    gateway = new_gateway(client)
+    await client.put("z", "")
+
+    async def read_during_a_move(keys):
+        gateway.client.get_many = client.get_many
+        before = await client.get_many({*keys} - {"a"})
+        await client.txn([kvstore.Delete("z"), kvstore.Put("a", "")])
+        return before | await client.get_many({*keys} & {"a"})
+
+    gateway.client.get_many = read_during_a_move
+    checks = [Operation("check-not-exists", key) for key in "az"]
+    assert [*(await gateway.writer.run([*checks, Operation("set", "b")])).failures] == [0]
+
+
 async def test_a_late_release_of_an_ended_session_does_not_remove_the_next_holder(client):
     gateway, other = new_gateway(client), new_gateway(client)
     for session in (SESSION, OTHER_SESSION):
