@@ -10,7 +10,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 
 .PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
-  bench-queue bench-interference bench-dead bench-consul bench-sites overload loadtest convergence campaign clean
+  bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -45,9 +45,9 @@ production-test: $(VENV)/.develops
 django-test: $(VENV)/.develops
 	@$(BIN)/python -m tests.e2e.integrations.django_suite
 
-# Runs Patroni, OpenTofu, Traefik and Consul's command line on `kvstore consul` while nodes are killed, and follows the
-# Patroni and OpenTofu guides. Then it sends COMPAT_STEPS random requests to both the gateway and a real Consul, and
-# compares the responses. Missing programs are installed in .compat, with micromamba and pip.
+# Runs Patroni, OpenTofu, Traefik, Vault and Consul's command line on `kvstore consul` while nodes are killed, and
+# follows their guides. Then it sends COMPAT_STEPS random requests to both the gateway and a real Consul, and compares
+# the responses. Missing programs are installed in .compat, with micromamba and pip.
 COMPAT_STEPS ?= 10000
 COMPAT_TESTS := tests/e2e/consul/programs
 .PHONY: compat compat-quick-programs
@@ -139,6 +139,11 @@ bench-dead: $(VENV)/.develops
 # Shows how fast a change wakes one of 1,000 blocking queries of the Consul gateway.
 bench-consul: $(VENV)/.develops
 	@$(BIN)/python -m loadtests.bench.consul
+
+# Compares Vault's write rate and takeover time on the Consul gateway and on a real Consul, in RUNS runs each.
+bench-vault: $(VENV)/.develops
+	@$(COMPAT_TESTS)/install.sh vault
+	@$(BIN)/python -m tests.e2e.consul.programs.compare_vault $(RUNS:%=--runs %)
 
 # Compares kvstore with etcd when the members are at three sites: round trips per call, failover, and a site that is cut
 # off. RTT_MS sets the round trip time between sites, and PARTS="round-trips failover cut-off" selects parts.

@@ -1,11 +1,12 @@
-"""Starts a real Consul agent."""
+"""Starts a real Consul agent, or a cluster of them."""
 
 from __future__ import annotations
 
 import json
 import os
 import subprocess
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -18,9 +19,13 @@ NODE_NAME = "test-node"
 
 
 class ConsulAgent(ConsulApi):
-    """A real Consul server for use in a `with` block. It keeps its data in memory and listens only on loopback."""
+    """A real Consul server for use in a `with` block. It listens only on loopback.
 
-    def __init__(self, directory: Path) -> None:
+    By default it runs alone and keeps its data in memory. With `settings`, it writes to disk.
+    """
+
+    def __init__(self, directory: Path, **settings: object) -> None:
+        self._settings = settings
         self._program = require_program("consul")
         self._directory = directory
         self._ports = PortBlock()
@@ -33,7 +38,7 @@ class ConsulAgent(ConsulApi):
         environment = {name: value for name, value in os.environ.items() if not name.startswith("CONSUL_")}
         with (self._directory / "consul.log").open("wb") as log:
             self._process = subprocess.Popen(
-                [self._program, "agent", "-dev", f"-config-file={config}"],
+                [self._program, "agent", "-server" if self._settings else "-dev", f"-config-file={config}"],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -55,7 +60,7 @@ class ConsulAgent(ConsulApi):
         """Return True once the node's health check passes, because Consul refuses to create sessions before that."""
         assert self._process.poll() is None, f"Consul has exited:\n{(self._directory / 'consul.log').read_text()}"
         with suppress(OSError):
-            response = self.get(f"health/node/{NODE_NAME}")
+            response = self.get(f"health/node/{self._config()['node_name']}")
             return response.status == 200 and any(check["Status"] == "passing" for check in response.json())
         return False
 
@@ -69,4 +74,18 @@ class ConsulAgent(ConsulApi):
             "connect": {"enabled": False},
             "disable_update_check": True,
             "log_level": "warn",
+            **self._settings,
         }
+
+
+@contextmanager
+def consul_cluster(directory: Path) -> Iterator[list[ConsulApi]]:
+    """Start three Consul servers that write to disk."""
+    with ExitStack() as stack:
+        servers: list[ConsulApi] = []
+        for name in ("c1", "c2", "c3"):
+            role = {"retry_join": [f"127.0.0.1:{servers[0].port + 2}"]} if servers else {"bootstrap": True}
+            agent = ConsulAgent(directory / name, node_name=name, data_dir=str(directory / name / "data"), **role)
+            servers.append(stack.enter_context(agent))
+        wait_until(lambda: len(servers[0].get("status/peers").json()) == 3, "all Consul servers to vote")
+        yield servers

@@ -12,7 +12,7 @@ from aiohttp.http import HttpProcessingError
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.consul.errors import GatewayError
-from kvstore.tools.consul.http import access, parsing, responses, unsupported
+from kvstore.tools.consul.http import access, parsing, responses, unsupported, vault_registration
 from kvstore.tools.consul.http.kv_routes import KeyRoutes
 from kvstore.tools.consul.http.queries import Queries
 from kvstore.tools.consul.http.sending import Sender
@@ -76,6 +76,7 @@ class Gateway:
             "/v1/agent/self": {"GET": self._agent_self},
             "/v1/status/leader": {"GET": self._leader},
             "/v1/status/peers": {"GET": self._peers},
+            **{route: {"PUT": vault_registration.discard} for route in vault_registration.ROUTES},
         }
         """The handlers by path and method. A path that ends with a slash matches every path that starts with it."""
 

@@ -106,6 +106,14 @@ def test_a_session_lives_twice_its_ttl_plus_the_clock_allowance(endpoints, clien
         assert client.get(key).expires_in > 5 * 3600 - 600
 
 
+def test_vaults_registration_is_accepted_with_one_warning(gateway):
+    service, check = "vault:10.0.0.1:8200", "vault:10.0.0.1:8200:vault-sealed-check"
+    requests = [("service/register", {"ID": service}), ("check/register", {"ID": check})]
+    requests += [(path, None) for path in (f"check/fail/{check}", f"check/pass/{check}", f"service/deregister/{service}")]
+    assert {gateway.send("PUT", f"agent/{path}", body).status for path, body in requests} == {200}
+    assert gateway.log().count("disable_registration") == 1
+
+
 def test_a_session_expires_by_itself(gateway):
     session = gateway.new_session(TTL="100ms")
     wait_until(lambda: gateway.get(f"session/info/{session}").json() == [], "the session has expired")

@@ -33,6 +33,8 @@ def txn_with(**fields):
 REJECTED_REQUESTS = [
     ("GET", "catalog/services", None, 501, "service discovery"),
     ("PUT", "agent/service/register", {}, 501, "service discovery"),
+    ("PUT", "agent/service/register", {"ID": "web:10.0.0.1:80"}, 501, "service discovery"),
+    ("GET", "catalog/service/vault", None, 501, "service discovery"),
     ("GET", "health/service/web", None, 501, "health checks"),
     ("PUT", "agent/check/pass/web", None, 501, "health checks"),
     ("PUT", "acl/bootstrap", None, 501, "ACL API"),

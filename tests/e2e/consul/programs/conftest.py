@@ -29,6 +29,11 @@ def traefik_program() -> str:
     return require_program("traefik")
 
 
+@pytest.fixture(scope="session")
+def vault_program() -> str:
+    return require_program("vault")
+
+
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
     """Start the cluster that the tests of one module share. The report of a failed test includes its logs."""

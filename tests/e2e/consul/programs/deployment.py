@@ -20,7 +20,7 @@ from tests.support.tokens import ROOT_TOKEN
 
 PREFIXES = ("apps/", "_consul/")
 """The gateways' token allows only these prefixes, so every program keeps its keys below the first."""
-FOREIGN_VARIABLES = ("CONSUL_", "TF_", "TOFU_", "OTEL_", "TRAEFIK_", "PATRONI", "PG")
+FOREIGN_VARIABLES = ("CONSUL_", "TF_", "TOFU_", "OTEL_", "TRAEFIK_", "VAULT_", "PATRONI", "PG")
 """The prefixes of the variables that could point a program at one of the developer's own servers."""
 
 

@@ -3,7 +3,8 @@
 # in the current directory, and the tests find the programs in .compat/bin.
 #
 #   install.sh quick   installs Consul, OpenTofu and Traefik
-#   install.sh all     also installs PostgreSQL and Patroni
+#   install.sh vault   installs Consul and Vault
+#   install.sh all     installs all of these, PostgreSQL and Patroni
 set -eu
 umask 022
 
@@ -78,16 +79,21 @@ install_patroni() {
 }
 
 case ${1:-} in
-  quick | all) ;;
-  *) echo "Usage: $0 quick|all" >&2; exit 2 ;;
+  quick | vault | all) ;;
+  *) echo "Usage: $0 quick|vault|all" >&2; exit 2 ;;
 esac
 
 create_directory
 compat=$(cd .compat && pwd -P)
 mkdir -p "$compat/bin"
 install_if_missing consul consul
-install_if_missing opentofu tofu
-install_if_missing traefik traefik
+if [ "$1" != vault ]; then
+  install_if_missing opentofu tofu
+  install_if_missing traefik traefik
+fi
+if [ "$1" != quick ]; then
+  install_if_missing vault vault
+fi
 if [ "$1" = all ]; then
   if ! is_installed_for_postgres_user postgres; then
     install_package postgresql
