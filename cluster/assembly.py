@@ -144,7 +144,9 @@ class NodeComponents(ABC):
         self._build_weak_writes(hints_bytes_max)
         self._build_coordinator()
         self._build_monitors(disk_reserve_bytes)
-        self.transactions = TransactionService(self.services, self.coordinator, self.primary.intent_waiters)
+        self.transactions = TransactionService(
+            self.services, self.coordinator, self.primary.intent_waiters, self._unprepared_puts
+        )
         self.sizes = ValueSizes(self.services)
         self._build_recovery(directory_identity, scrub_period_s)
         self._build_snapshots_and_heartbeats(data_directory)

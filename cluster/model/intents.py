@@ -288,6 +288,14 @@ def txn_record_of(record: Record | None) -> TxnRecord:
     return _decode_txn_record(record.value) if record and record.value and not is_intent(record) else TxnRecord()
 
 
+def ignoring_read_lock(record: Record | None) -> Record | None:
+    """Return the record under an intent that only reads its key, with the intent's ballot. Return others unchanged."""
+    intent = intent_of(record)
+    if record is None or intent is None or intent.after is not None:
+        return record
+    return intent.before.with_ballot(record.ballot, weak=False)
+
+
 def visible_record(record: Record | None) -> Record | None:
     """Return the key's old record if a transaction has locked the key, and otherwise `record` itself."""
     intent = intent_of(record)

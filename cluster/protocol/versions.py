@@ -25,4 +25,6 @@ RANGE_PROTOCOL = 11
 """The protocol version that adds reading key ranges in blocks, and comparing them by digest."""
 EARLY_REPLY_PROTOCOL = 12
 """The protocol version that adds early replies. A node gets one only if its request names a witness."""
-LATEST_PROTOCOL = EARLY_REPLY_PROTOCOL
+FIRST_BALLOT_PROTOCOL = 13
+"""The protocol version from which nodes leave the lowest ballot of a transaction record to its owner."""
+LATEST_PROTOCOL = FIRST_BALLOT_PROTOCOL

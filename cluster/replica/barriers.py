@@ -47,6 +47,8 @@ class Barriers:
     def __init__(self) -> None:
         self._pending: dict[int, _Barrier] = {}
         self._committed: dict[int, int] = {}
+        self.ended = 0
+        """How often a barrier has been confirmed or cancelled. No tombstone is purged without that, on any member."""
 
     @property
     def is_active(self) -> bool:
@@ -128,6 +130,7 @@ class Barriers:
 
         A committed barrier, which already rejects such writes, stays in force.
         """
+        self.ended += 1
         self._pending.pop(partition, None)
 
     def expire(self, now_s: float) -> None:

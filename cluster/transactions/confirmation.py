@@ -1,6 +1,6 @@
-"""Checks that a transaction's intents (the provisional records that lock its keys) have not been overwritten.
+"""Checks that no key of a transaction has been written since the transaction locked or read it.
 
-The check needs no consensus round and no disk write. As in the fast case of a strong read, an intent is in place if a
+The check needs no consensus round and no disk write. As in the fast case of a strong read, a record is in place if a
 majority of its replicas still holds the ballot under which it was chosen.
 
 This node reads its own replica, and asks the other replicas with digest reads, which transfer no values. All the checks
@@ -17,11 +17,12 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 
 class IntentChecker:
-    """Checks that this node's transactions still hold the locks on their keys, without transferring their values."""
+    """Checks that the keys of this node's transactions are unchanged, without transferring their values."""
 
     def __init__(self, services: NodeServices) -> None:
         self._services = services
@@ -44,15 +45,15 @@ class IntentChecker:
         return await check.result
 
     def _replicas_to_ask(self, key: bytes, outcome: ReadBackResult, topology: Topology) -> list[int] | None:
-        """Return the peers to ask whether a transaction's lock on `key` is intact, or None if there are too few.
+        """Return the peers to ask whether `key` still holds the record in `outcome`, or None if there are too few.
 
-        The peers are among those that acknowledged the lock, and form a majority together with this node's own copy.
+        The peers are among those that reported the record, and form a majority together with this node's own copy.
         """
         own_id = self._services.node_id
         replicas = topology.replicas_of(key)
         votes = topology.votes_of(key)
         own = self._services.replica.peek_readable(key) if own_id in replicas else None
-        is_here = own is not None and outcome.record is not None and own.ballot == outcome.record.ballot
+        is_here = own is not None and own.ballot == (NONE if outcome.record is None else outcome.record.ballot)
         counted = [own_id] if is_here else []
         peers: list[int] = []
         for node_id in replicas:
@@ -64,7 +65,7 @@ class IntentChecker:
 
 
 class _PendingCheck:
-    """Counts the replicas that confirm that a transaction's keys are still locked.
+    """Counts the replicas that confirm that a transaction's keys are unchanged.
 
     Implements digest_reads.PendingRead.
     """
@@ -75,11 +76,11 @@ class _PendingCheck:
         self._missing = replies
 
     def agreed(self, record: Record | None, other: int) -> None:
-        """Count a replica that still holds the transaction's lock, and succeed once all queried replicas agree."""
+        """Count a replica that still holds its record, and succeed once all queried replicas agree."""
         self._missing -= 1
         if not self._missing:
             set_result_once(self.result, True)
 
     def start(self) -> None:
-        """Fail the check that a transaction's keys are still locked, because a replica differs or timed out."""
+        """Fail the check that a transaction's keys are unchanged, because a replica differs or timed out."""
         set_result_once(self.result, False)

@@ -27,6 +27,8 @@ class TxnIdempotencyKey(Struct, frozen=True):
     """
     versioned_fingerprint: bytes = b""
     """A hash that tells a retry from a different request. It covers only what the caller sent, and no node settings."""
+    created_ms: int = 0
+    """The time at which the client generated the key, if the key contains it (first_ballots.py)."""
 
     def record_key(self, first_key: bytes, partitions: int) -> bytes:
         """Return the key of the request's idempotency record. `first_key` is the lowest key in the request."""
@@ -62,6 +64,13 @@ class TransactionRequest(Struct, frozen=True):
     """The estimated size of every key's current value. If this is empty, all keys are locked at once."""
     protocol: int = 0
     """The lowest peer protocol that all members need to run these operations."""
+
+    def read_only_keys(self) -> set[bytes]:
+        """Return the keys that the request only compares or reads. A fencing token is stored on its key."""
+        keys = {key for key, operation in self.operations if not operation.writes}
+        if keys:
+            keys -= {key for key, operation in self.operations if operation.writes or operation.fence is not None}
+        return keys
 
     @property
     def only_deletes(self) -> bool:

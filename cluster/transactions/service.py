@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence, Set
 from functools import partial
 from typing import assert_never
 
@@ -12,13 +12,14 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueue, IntentWaitQueues
+from kvstore.cluster.coordination.writing.primary import KEY_FROM_THE_FUTURE
+from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.intents import (
     BUSY,
     TXN_RECORD_PREFIX,
     AllowExpiry,
-    CommitOrAbort,
     ResolveIntent,
     TransactionStep,
     TxnApplied,
@@ -47,11 +48,17 @@ from kvstore.cluster.protocol.messages.replication import (
     ScanReply,
     TxnRunningReply,
 )
-from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL, PRIORITY_LOCK_PROTOCOL, TRANSACTION_PROTOCOL
+from kvstore.cluster.protocol.versions import (
+    FIRST_BALLOT_PROTOCOL,
+    OUTCOME_LOOKUP_PROTOCOL,
+    PRIORITY_LOCK_PROTOCOL,
+    TRANSACTION_PROTOCOL,
+)
 from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.confirmation import IntentChecker
+from kvstore.cluster.transactions.first_ballots import FirstBallots
 from kvstore.cluster.transactions.outcomes import (
     NotYetSupported,
     TransactionOutcome,
@@ -61,12 +68,14 @@ from kvstore.cluster.transactions.outcomes import (
     in_partition_of,
 )
 from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY, LockStrategy, LockStrategyChooser
+from kvstore.cluster.transactions.steps import RESOLVE_TIMEOUT_S, RETRY_DELAY_S, StepRunner
 from kvstore.cluster.transactions.write_batcher import (
     BatchTransaction,
     IdempotentWriteBatcher,
     PendingTransaction,
     can_be_batched,
 )
+from kvstore.storage.ballot import ballot_of
 from kvstore.storage.record import is_intent
 
 LOCKING_SHARE = 0.8
@@ -74,17 +83,15 @@ LOCKING_SHARE = 0.8
 
 The rest is kept for the commit, so that the request does not end with an unknown outcome.
 """
+UNLOCKED_TRIES = 3
+"""After this many conflicts, a transaction also locks the keys that it only reads, even if it saw none change."""
 COORDINATOR_TIMEOUT_S = 0.5
 """A transaction that blocks a request is aborted unless its coordinator confirms within this time that it is running.
 """
 HELD_S_MAX = 5.0
 """A transaction is aborted once it has kept other requests waiting for a key for this long."""
-RESOLVE_TIMEOUT_S = 2.0
-"""The timeout for a transaction's background cleanup, such as unlocking a key or letting its stored outcome expire."""
 SMALL_INTENT_BYTES = 16 << 10
 """An abandoned intent of at most this size is resolved at once, without waiting behind large ones."""
-RETRY_DELAY_S = 0.02
-"""The delay before a transaction's commit is retried, and the longest random delay before a retry after a conflict."""
 PROTOCOL_WAIT_S = 0.5
 """How long a request waits for live members to report their protocol versions, for example just after startup."""
 EXPIRY_BATCH_S = 0.1
@@ -98,7 +105,15 @@ SWEEP_ROWS = 500
 class TransactionService:
     """Coordinates the transactions sent to this node, and unlocks the keys that failed coordinators left locked."""
 
-    def __init__(self, services: NodeServices, coordinator: Coordinator, intent_waiters: IntentWaitQueues) -> None:
+    def __init__(
+        self,
+        services: NodeServices,
+        coordinator: Coordinator,
+        intent_waiters: IntentWaitQueues,
+        unprepared: UnpreparedPuts,
+    ) -> None:
+        self._unprepared = unprepared
+        self._first_ballots = FirstBallots(services, unprepared)
         self._services = services
         self._context = services.context
         self._coordinator = coordinator
@@ -128,7 +143,7 @@ class TransactionService:
         )
         if request.idempotency_key is None and len(request.operations) == 1 and request.operations[0][1].writes:
             return await self._run_single_operation(*request.operations[0], request.needed, deadline_s)
-        pending = PendingTransaction(request, self._record_key_of(request), deadline_s)
+        pending = self._with_record(request, deadline_s)
         request.record_keys.append(pending.record_key)
         outcome = (
             await self._batcher.submit(pending) if can_be_batched(request, self._services.topology().majority) else None
@@ -144,6 +159,10 @@ class TransactionService:
             )
             if older := self.older_members(protocol):
                 return NotYetSupported(self._services.topology().names(older))
+        if request.idempotency_key is not None and (created_ms := request.idempotency_key.created_ms):
+            if self._unprepared.is_in_the_future(created_ms):
+                return ReplicasUnavailable(request.needed, 0, (), KEY_FROM_THE_FUTURE)
+            self._context.ballots.absorb(ballot_of(created_ms, 0, 0))  # This covers a batch that the request joins.
         if (local_rejection := self._coordinator.check_writable(request.needed, needs_disk_space=True)) is not None:
             return local_rejection
         for index, (key, operation) in enumerate(request.operations):
@@ -179,7 +198,10 @@ class TransactionService:
     async def _run_single_operation(
         self, key: bytes, operation: AtomicOperation, needed: int, deadline_s: float
     ) -> TransactionOutcome:
-        outcome = await self._submit(key, operation, needed, deadline_s)
+        finished: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
+        needed = max(needed, self._services.topology().majority)
+        self._context.submit(key, operation, needed, deadline_s, partial(set_result_once, finished))
+        outcome = await finished
         if isinstance(outcome, OperationResult):
             return TxnCompleted(TxnApplied([outcome]), outcome.replicas)
         if isinstance(outcome, Conflict | InvalidValue):
@@ -195,10 +217,14 @@ class TransactionService:
         if len(batch) == 1:
             return [await self._run_with_retries(batch[0])]
         first = min(batch, key=lambda pending: pending.deadline_s)
-        combined = first._replace(record_key=self._record_key_of(replace(first.request, idempotency_key=None)))
+        combined = self._with_new_record(first.request, first.deadline_s)
         for pending in batch:
             pending.request.record_keys.append(combined.record_key)
-        match await self._run_attempt(partial(BatchTransaction, batch), combined, LockStrategy.AT_ONCE, is_first=True):
+        if self._check_replicas(combined.request, combined.record_key) is not None:
+            return [None] * len(batch)
+        attempt, runner = self._new_attempt(combined, LockStrategy.AT_ONCE, is_first=True)
+        txn = BatchTransaction(batch, attempt, runner.propose, runner.check)
+        match await self._run_attempt(txn, combined, LockStrategy.AT_ONCE):
             case TxnCompleted(TxnApplied(results), replicas):
                 return [TxnCompleted(TxnApplied([result]), replicas) for result in results]
             case Unknown() as unknown:
@@ -214,19 +240,24 @@ class TransactionService:
         """Run attempts of one transaction until an attempt has no conflict or the time for locking runs out."""
         request = pending.request
         conflicts = 0
-        keys = {key for key, _ in request.operations}
+        unlocked_keys = request.read_only_keys()
         while self._now_s() < _lock_deadline_s(pending):
-            strategy = self._strategies.choose(keys, conflicts)
+            locked_keys = {key for key, _ in request.operations} - unlocked_keys
+            strategy = self._strategies.choose(locked_keys, conflicts)
             if strategy is LockStrategy.WITH_PRIORITY and not self._can_use_priority(request):
                 strategy = LockStrategy.IN_ORDER if conflicts else LockStrategy.AT_ONCE
-            outcome = await self._run_attempt(
-                partial(transaction.Transaction, request), pending, strategy, is_first=not conflicts
-            )
+            if (unavailable := self._check_replicas(request, pending.record_key)) is not None:
+                return unavailable
+            attempt, runner = self._new_attempt(pending, strategy, is_first=not conflicts)
+            txn = transaction.Transaction(request, attempt, runner.propose, runner.check)
+            outcome = await self._run_attempt(txn, pending, strategy, unlocked_keys)
             if outcome != BUSY:
                 return outcome
             if strategy is not LockStrategy.AT_ONCE:
                 await asyncio.sleep(RETRY_DELAY_S * self._context.random.random())
             conflicts += 1
+            if txn.has_outdated_read or conflicts >= UNLOCKED_TRIES:
+                unlocked_keys = set()
         return BUSY
 
     def _can_use_priority(self, request: TransactionRequest) -> bool:
@@ -239,40 +270,47 @@ class TransactionService:
             not self.older_members(PRIORITY_LOCK_PROTOCOL) and self._check_replicas(request, PRIORITY_LOCK_KEY) is None
         )
 
-    async def _run_attempt(
-        self,
-        make_transaction: Callable[[TxnAttempt, transaction.Propose, transaction.Check], transaction.Transaction],
-        pending: PendingTransaction,
-        strategy: LockStrategy,
-        *,
-        is_first: bool,
-    ) -> TransactionOutcome:
-        """Run one attempt of a transaction with the given lock strategy. Return BUSY if the attempt hit a conflict."""
-        (request, record_key, deadline_s) = pending
+    def _new_attempt(
+        self, pending: PendingTransaction, strategy: LockStrategy, *, is_first: bool
+    ) -> tuple[TxnAttempt, StepRunner]:
+        """Create an attempt, and make sure that the commit of a transaction's first attempt takes only one round."""
+        request, record_key, deadline_s, created_ms = pending
         context = self._context
-        if (unavailable := self._check_replicas(request, record_key)) is not None:
-            return unavailable
         number = context.random.getrandbits(63) & ~1 | (strategy is LockStrategy.WITH_PRIORITY)
-        attempt = TxnAttempt(record_key, number, self._services.node_id, context.ballots.latest_ms())
-        propose = partial(
-            self._propose, deadline_s=deadline_s, lock_deadline_s=_lock_deadline_s(pending), needed=request.needed
-        )
-        txn = make_transaction(attempt, propose, partial(self._checker.are_in_place, deadline_s=deadline_s))
-        majority = self._services.topology().majority
+        began_ms = max(context.ballots.latest_ms(), created_ms)
+        runner = self._runner(deadline_s, created_ms)
+        runner.lock_deadline_s = _lock_deadline_s(pending)
+        runner.needed = request.needed
         if is_first and (
             request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
         ):
-            # Prepare a ballot for the transaction record while the keys are being locked, so the commit takes one
-            # round.
-            context.submit(record_key, READ_BACK, majority, deadline_s, _ignore)
-        self._running.add(attempt.number)
+            if created_ms and not self.older_members(FIRST_BALLOT_PROTOCOL):
+                runner.first_ballot = self._first_ballots.claim(record_key, created_ms)
+            if not runner.first_ballot:
+                runner.prepare_commit(record_key)
+        return TxnAttempt(record_key, number, self._services.node_id, began_ms), runner
+
+    async def _run_attempt(
+        self,
+        txn: transaction.Transaction,
+        pending: PendingTransaction,
+        strategy: LockStrategy,
+        unlocked_keys: Set[bytes] = frozenset(),
+    ) -> TransactionOutcome:
+        """Run one attempt of a transaction with the given lock strategy. Return BUSY if the attempt hit a conflict."""
+        request = pending.request
+        self._running.add(txn.attempt.number)
         try:
-            if attempt.has_priority:
-                with self._strategies.mark_contested({key for key, _ in request.operations}):
-                    return await self._run_with_priority(txn, _lock_deadline_s(pending))
+            if txn.attempt.has_priority:
+                with self._strategies.mark_contested({key for key, _ in request.operations} - unlocked_keys):
+                    return await self._run_with_priority(txn, _lock_deadline_s(pending), unlocked_keys)
             # A weak read at an older node does not look up outcomes, and would miss an acknowledged transaction.
-            may_unlock_later = request.needed <= majority and not self.older_members(OUTCOME_LOOKUP_PROTOCOL)
-            return await txn.run(in_order=strategy is LockStrategy.IN_ORDER, may_unlock_later=may_unlock_later)
+            is_majority = request.needed <= self._services.topology().majority
+            return await txn.run(
+                in_order=strategy is LockStrategy.IN_ORDER,
+                unlocked_keys=unlocked_keys,
+                may_unlock_later=is_majority and not self.older_members(OUTCOME_LOOKUP_PROTOCOL),
+            )
         finally:
             if txn.must_finish:
                 self._services.tasks.spawn(self._unlock_after_response(txn), "unlock the keys of a transaction")
@@ -290,32 +328,37 @@ class TransactionService:
         if txn.may_expire_record:
             self._allow_expiry(txn.attempt)
 
-    async def _run_with_priority(self, txn: transaction.Transaction, lock_deadline_s: float) -> TransactionOutcome:
+    async def _run_with_priority(
+        self, txn: transaction.Transaction, lock_deadline_s: float, unlocked_keys: Set[bytes]
+    ) -> TransactionOutcome:
         """Run a transaction attempt while holding the cluster-wide lock that gives it priority over other transactions.
 
         The wait for that lock ends at `lock_deadline_s`. The lock is an ordinary locked key, so it is freed in the
         usual way if its coordinator fails.
         """
-        outcome = await self._submit(PRIORITY_LOCK_KEY, WriteIntent(txn.attempt, (), waits=True), 0, lock_deadline_s)
+        runner = self._runner(lock_deadline_s)
+        (outcome,) = await runner.propose([(PRIORITY_LOCK_KEY, WriteIntent(txn.attempt, (), waits=True))])
         if isinstance(outcome, NodeOverloaded):
             return outcome
         intent = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
-        result = await txn.run(in_order=False) if intent is not None and intent.attempt == txn.attempt else BUSY
-        self._submit(PRIORITY_LOCK_KEY, ResolveIntent(txn.attempt), 0, self._now_s() + RESOLVE_TIMEOUT_S)
+        has_lock = intent is not None and intent.attempt == txn.attempt
+        result = await txn.run(in_order=False, unlocked_keys=unlocked_keys) if has_lock else BUSY
+        runner.submit_in_background([(PRIORITY_LOCK_KEY, ResolveIntent(txn.attempt))])
         return result
 
-    def _record_key_of(self, request: TransactionRequest) -> bytes:
-        """Return the internal key that stores a transaction's outcome.
-
-        It is random if the request has no idempotency key.
-        """
+    def _with_record(self, request: TransactionRequest, deadline_s: float) -> PendingTransaction:
+        """Choose the internal key that stores a transaction's outcome. All retries of the request get the same key."""
+        if (idempotency_key := request.idempotency_key) is None:
+            return self._with_new_record(request, deadline_s)
         first_key = min(key for key, _ in request.operations)
-        partitions = self._services.topology().partitions
-        if request.idempotency_key is not None:
-            return request.idempotency_key.record_key(first_key, partitions)
-        return in_partition_of(
-            first_key, TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode(), partitions
-        )
+        record_key = idempotency_key.record_key(first_key, self._services.topology().partitions)
+        return PendingTransaction(request, record_key, deadline_s, idempotency_key.created_ms)
+
+    def _with_new_record(self, request: TransactionRequest, deadline_s: float) -> PendingTransaction:
+        first_key = min(key for key, _ in request.operations)
+        name = TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode()
+        record_key = in_partition_of(first_key, name, self._services.topology().partitions)
+        return PendingTransaction(request, record_key, deadline_s, self._context.ballots.latest_ms())
 
     def _check_replicas(
         self, request: TransactionRequest, record_key: bytes
@@ -337,39 +380,8 @@ class TransactionService:
                 return ReplicasUnavailable(needed, reachable, topology.names(alive))
         return None
 
-    async def _propose(
-        self, steps: Sequence[tuple[bytes, Change]], deadline_s: float, lock_deadline_s: float = 0, needed: int = 0
-    ) -> list[ChangeOutcome]:
-        """Propose a transaction's internal writes (lock, commit or unlock) concurrently. Return the outcomes in order.
-
-        A CommitOrAbort write is retried until it is chosen or the deadline passes, because the transaction's outcome is
-        unknown until then.
-        """
-
-        def begin(key: bytes, step: Change) -> asyncio.Future[ChangeOutcome]:
-            by_s = lock_deadline_s if type(step) is WriteIntent and step.operations else deadline_s
-            return self._submit(key, step, needed if type(step) is ResolveIntent and step.committed else 0, by_s)
-
-        while True:
-            outcomes = [await future for future in [begin(*step) for step in steps]]
-            for (key, step), outcome in zip(steps, outcomes, strict=True):
-                if isinstance(outcome, ReadBackResult) and outcome.record is not None:
-                    self._context.ballots.absorb(outcome.record.ballot)
-                elif type(step) is ResolveIntent and not isinstance(outcome, ReadBackResult):
-                    # Retry the unlock once in the background, with a new deadline.
-                    self._submit(key, step, 0, self._now_s() + RESOLVE_TIMEOUT_S)
-            is_undecided = any(type(step) is CommitOrAbort for _, step in steps) and not isinstance(
-                outcomes[0], ReadBackResult
-            )
-            if not is_undecided or self._now_s() + RETRY_DELAY_S >= deadline_s:
-                return outcomes
-            await asyncio.sleep(RETRY_DELAY_S)
-
-    def _submit(self, key: bytes, change: Change, needed: int, deadline_s: float) -> asyncio.Future[ChangeOutcome]:
-        future: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        needed = max(needed, self._services.topology().majority)
-        self._context.submit(key, change, needed, deadline_s, partial(set_result_once, future))
-        return future
+    def _runner(self, deadline_s: float, created_ms: int = 0) -> StepRunner:
+        return StepRunner(self._services, self._coordinator, self._checker, deadline_s, created_ms)
 
     def _allow_expiry(self, attempt: TxnAttempt) -> None:
         """Let the stored outcome of a finished transaction expire.
@@ -381,7 +393,7 @@ class TransactionService:
             await asyncio.sleep(EXPIRY_BATCH_S)
             steps = self._expiry_steps
             self._expiry_steps = []
-            await self._propose(steps, self._now_s() + RESOLVE_TIMEOUT_S)
+            self._runner(0).submit_in_background(steps)
 
         if not self._expiry_steps:
             self._services.tasks.spawn(propose_batch(), "let transaction records expire")
@@ -409,8 +421,8 @@ class TransactionService:
             queue.reject_intents(lambda lock: lock.attempt.node_id == attempt.node_id)
             memory = await self._resolving.reserve(queue.held_bytes) if queue.held_bytes > SMALL_INTENT_BYTES else None
             try:
-                propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_TIMEOUT_S)
-                is_resolved = await transaction.resolve(attempt, queue.key, propose)
+                runner = self._runner(self._now_s() + RESOLVE_TIMEOUT_S, attempt.began_ms)
+                is_resolved = await transaction.resolve(attempt, queue.key, runner.propose)
             finally:
                 if memory is not None:
                     memory.release()
@@ -457,7 +469,7 @@ class TransactionService:
         """Unlock the remaining keys of a committed transaction, and then let its stored outcome expire."""
 
         async def propose(key: bytes, change: Change) -> ChangeOutcome:
-            return (await self._propose([(key, change)], self._now_s() + HELD_S_MAX))[0]
+            return (await self._runner(self._now_s() + HELD_S_MAX).propose([(key, change)]))[0]
 
         found = await propose(record_key, READ_BACK)
         txn_outcome = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
@@ -469,10 +481,6 @@ class TransactionService:
             is_unlocked &= isinstance(found, ReadBackResult) and not is_intent(found.record)
         if is_unlocked:
             await propose(record_key, AllowExpiry(txn_outcome.number))
-
-
-def _ignore(outcome: ChangeOutcome) -> None:
-    """Discard the outcome of a request that was sent only to make a later commit faster."""
 
 
 def _lock_deadline_s(pending: PendingTransaction) -> float:

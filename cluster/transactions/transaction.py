@@ -2,8 +2,8 @@
 
 This module does no I/O itself, so the tests in tests/simulation/protocol run it unchanged. An attempt has four phases:
 
-    lock      Write an intent (a provisional record) to each key, including keys that are only compared or read.
-    confirm   Check that all intents are still in place.
+    lock      Write an intent (a provisional record) to each key that changes. Read the other keys.
+    confirm   Check that all intents are still in place, and that the other keys are unchanged.
     decide    Commit by storing the outcome in the transaction record, unless the attempt was aborted there.
     unlock    Replace each intent with the new value, or with the old value.
 
@@ -15,9 +15,13 @@ The transaction takes effect at a moment when all its intents are known to have 
 an intent after that moment is ordered after the transaction, whether it commits or aborts. Every request that depends
 on the key's value waits for the intent to be resolved (cluster/coordination/writing/intent_waiters.py).
 
+A key that is only compared or read needs no lock, because the confirm phase proves that it had the same value at that
+moment, and that no other transaction was about to change it (Tu et al., "Speedy Transactions in Multicore In-Memory
+Databases", 2013). If such a key does change, the next attempt locks it too, so that writers cannot starve the attempt.
+
 There are no deadlocks: an attempt that requests several keys at once waits for none of them, and an attempt that waits
-takes its keys in byte order. The one exception is the attempt with the priority lock, and no attempt that holds a key
-ever waits for that one (priority_lock.py).
+takes its keys in byte order. A read waits only while the attempt holds no key. The one exception is the attempt with
+the priority lock, and no attempt that holds a key ever waits for that one (priority_lock.py).
 
 An intent contains the key's value, and the keys of one transaction can hold more than fits in memory. Each phase
 therefore handles a group of keys at a time, and the coordinator keeps only the version and the results of each key.
@@ -28,15 +32,15 @@ its attempts, including client retries, can store the outcome.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from typing import assert_never
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.cluster.model.intents import (
     BUSY,
     CommitOrAbort,
-    Intent,
     ResolveIntent,
     TransactionStep,
     TxnApplied,
@@ -48,7 +52,6 @@ from kvstore.cluster.model.intents import (
 )
 from kvstore.cluster.model.operations import (
     AtomicOperation,
-    Evaluated,
     InvalidValue,
     OperationFailed,
     OperationResult,
@@ -59,7 +62,7 @@ from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBac
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.storage.ballot import NONE
-from kvstore.storage.record import is_intent
+from kvstore.storage.record import Record, is_intent
 
 RETURNED_BYTES_MAX = 16 << 20
 """The limit on the total size of the values that one transaction returns, because they are stored with its outcome."""
@@ -71,13 +74,21 @@ LATE_UNLOCK_BYTES_MAX = 64 << 10
 The values then count against the request's memory budget for as long as they are in memory.
 """
 
-Propose = Callable[[Sequence[tuple[bytes, TransactionStep]]], Awaitable[Sequence[ChangeOutcome]]]
-"""A function that proposes several of a transaction's internal writes (lock, commit or unlock) concurrently.
+
+class Observe(Struct, frozen=True):
+    """Reads a key at the strong level, without locking it."""
+
+    waits: bool
+    """True to wait for a transaction that is changing the key. Otherwise the outcome is BUSY in that case."""
+
+
+Propose = Callable[[Sequence[tuple[bytes, TransactionStep | Observe]]], Awaitable[Sequence[ChangeOutcome]]]
+"""A function that runs one or more steps of a transaction (read, lock, commit or unlock) concurrently.
 
 A write whose outcome is neither ReadBackResult nor Conflict may still take effect.
 """
 Check = Callable[[Mapping[bytes, ReadBackResult]], Awaitable[bool]]
-"""A function that returns True if a transaction's keys are all still locked by it, and False if that is not certain."""
+"""A function that returns True if the keys all still hold these records, and False if that is not certain."""
 
 
 class Transaction:
@@ -91,8 +102,12 @@ class Transaction:
         self.attempt = attempt
         self._propose = propose
         self._check = check
-        self._locks: dict[bytes, ReadBackResult] = {}
-        """The result of locking each key that the transaction has locked successfully, without the value."""
+        self._held: dict[bytes, ReadBackResult] = {}
+        """The record of each key that the transaction has locked or read, without the value."""
+        self._observed: dict[bytes, tuple[int, bool]] = {}
+        """The state of each key that was read without a lock."""
+        self.has_outdated_read = False
+        """True if the attempt failed because a key changed after it was read."""
         self._locked_bytes = 0
         self._results: dict[int, OperationResult] = {}
         """The results of the operations on the locked keys, by the index of the operation."""
@@ -114,27 +129,26 @@ class Transaction:
         """True once the transaction has committed and unlocked all its keys, so that its stored outcome may expire."""
 
     async def run(
-        self, *, in_order: bool, may_unlock_later: bool = False
+        self, *, in_order: bool, unlocked_keys: Set[bytes] = frozenset(), may_unlock_later: bool = False
     ) -> TxnCompleted | TxnKeyReused | Unknown | ReplicasUnavailable | NodeOverloaded:
         """Run one attempt of the transaction, and return its outcome.
 
         After ReplicasUnavailable or NodeOverloaded nothing was applied, and a retry is safe.
 
+        The `unlocked_keys`, a subset of request.read_only_keys(), are read instead of being locked.
+
         With `may_unlock_later`, the method can return while keys are still locked. It then sets `must_finish`, and the
         caller has to call finish().
         """
-        result = (
-            self._request.rejection or await self._lock_all(in_order) or await self.confirm() or self._compute_result()
-        )
-        is_change = isinstance(result, TxnApplied) and any(
-            operation.writes for _, operation in self._request.operations
-        )
+        obstacle = self._request.rejection or await self._lock_all(in_order, unlocked_keys) or await self.confirm()
+        result = obstacle or self._compute_result()
+        is_change = obstacle is None and any(operation.writes for _, operation in self._request.operations)
         if isinstance(result, TxnApplied | OperationFailed) and (
             is_change or self._request.idempotency_key is not None
         ):
             return await self._decide(result, may_unlock_later)
         if isinstance(result, TxnApplied) and may_unlock_later and self._is_small():
-            self.must_finish = True
+            self.must_finish = bool(self.intents)
         else:
             await self.unlock(None)
         return TxnCompleted(result, self._replicas) if isinstance(result, TxnApplied | OperationFailed) else result
@@ -147,27 +161,35 @@ class Transaction:
     def _is_small(self) -> bool:
         return self._locked_bytes <= LATE_UNLOCK_BYTES_MAX
 
-    def _in_groups(self, keys: Iterable[bytes]) -> Iterable[list[bytes]]:
+    def _in_groups(self, keys: Collection[bytes]) -> Iterable[list[bytes]]:
         """Split keys, in order, into groups whose values fit in memory together."""
         sizes = self._request.stored_sizes
-        return in_chunks(keys, sizes, GROUP_BYTES_MAX) if sizes else [list(keys)]
+        return in_chunks(keys, sizes, GROUP_BYTES_MAX) if sizes or not keys else [list(keys)]
 
-    async def _lock_all(self, in_order: bool) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
-        """Lock every key of the transaction. Return None on success, or else the reason why the attempt must stop."""
+    async def _lock_all(
+        self, in_order: bool, unlocked_keys: Set[bytes]
+    ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
+        """Lock or read every key of the transaction. Return None on success, or else why the attempt must stop."""
         keys = sorted(self._indexes_by_key)
         now_ms = self._request.operations[0][1].now_ms
         has_priority = self.attempt.has_priority
-        for round_keys in [[key] for key in keys] if in_order else self._in_groups(keys):
-            waits = len(round_keys) == 1 or has_priority
+        rounds = self._in_groups([key for key in keys if key in unlocked_keys] if in_order else keys)
+        if in_order:
+            rounds = [*rounds, *([key] for key in keys if key not in unlocked_keys)]
+        for round_keys in rounds:
+            locks = len(round_keys) - len(unlocked_keys & set(round_keys)) if unlocked_keys else len(round_keys)
+            waits = locks == 1 or has_priority
             holds_other_keys = bool(self.intents) or has_priority
-            locks = [
-                (key, WriteIntent(self.attempt, self._operations_on(key), waits, holds_other_keys, now_ms))
+            steps = [
+                (key, Observe(has_priority or not (locks or self.intents)))
+                if key in unlocked_keys
+                else (key, WriteIntent(self.attempt, self._operations_on(key), waits, holds_other_keys, now_ms))
                 for key in round_keys
             ]
             obstacles = [
                 obstacle
-                for obstacle in map(self._on_lock_outcome, round_keys, await self._propose(locks))
-                if obstacle is not None
+                for key, outcome in zip(round_keys, await self._propose(steps), strict=True)
+                if (obstacle := (self._on_read if key in unlocked_keys else self._on_lock_outcome)(key, outcome))
             ]
             if obstacles:
                 return min(
@@ -175,6 +197,18 @@ class Transaction:
                     key=lambda obstacle: obstacle.index if isinstance(obstacle, OperationFailed) else float("inf"),
                 )
         return None
+
+    def _on_read(
+        self, key: bytes, outcome: ChangeOutcome
+    ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
+        """Record the outcome of reading one key. Return None if the operations on it succeed, or else the obstacle."""
+        if not isinstance(outcome, ReadBackResult):
+            return outcome if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else BUSY
+        record = outcome.record
+        self._replicas = self._replicas or outcome.replicas
+        self._held[key] = ReadBackResult(record and record.without_value(), outcome.replicas)
+        self._observed[key] = _state_of(record)
+        return self._evaluate(key, record, NONE)
 
     def _on_lock_outcome(
         self, key: bytes, outcome: ChangeOutcome
@@ -195,21 +229,22 @@ class Transaction:
         if not isinstance(outcome, ReadBackResult):
             assert_never(outcome)
         if (intent := intent_of(outcome.record)) is None:
-            failed = evaluate(self._operations_on(key), outcome.record, NONE)
-            assert isinstance(failed, OperationFailed), "a key is left unlocked only if one of its operations fails"
-            return replace(failed, index=self._indexes_by_key[key][failed.index])
+            failed = self._evaluate(key, outcome.record, NONE)
+            assert failed is not None, "a key is left unlocked only if one of its operations fails"
+            return failed
         if intent.attempt != self.attempt:
             return BUSY
         assert outcome.record is not None
         self.intents[key] = intent.version
-        self._locks[key] = ReadBackResult(outcome.record.without_value(), outcome.replicas)
+        self._held[key] = ReadBackResult(outcome.record.without_value(), outcome.replicas)
         self._locked_bytes += len(outcome.record.value or b"")
-        return self._evaluate(key, intent)
+        return self._evaluate(key, intent.before, intent.version)
 
-    def _evaluate(self, key: bytes, intent: Intent) -> OperationFailed | None:
-        """Compute and keep the results of the operations on a locked key. Fail if they return too many bytes."""
-        evaluated = evaluate(self._operations_on(key), intent.before, intent.version)
-        assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
+    def _evaluate(self, key: bytes, record: Record | None, version: int) -> OperationFailed | None:
+        """Compute and keep the results of the operations on a key. Fail if one does, or if they return too much."""
+        evaluated = evaluate(self._operations_on(key), record, version)
+        if isinstance(evaluated, OperationFailed):
+            return replace(evaluated, index=self._indexes_by_key[key][evaluated.index])
         for index, result in zip(self._indexes_by_key[key], evaluated.results, strict=True):
             if result.returned_value is not None:
                 self._returned_bytes += len(result.returned_value.value or b"")
@@ -219,18 +254,27 @@ class Transaction:
         return None
 
     async def confirm(self) -> NodeOverloaded | None:
-        """Check that no write has overwritten the transaction's locks on its keys. Return BUSY if one may have."""
-        if len(self.intents) == 1 or await self._check(self._locks):
+        """Check that no key has been written since it was locked or read. Return BUSY if one may have been."""
+        if len(self._held) == 1 or await self._check(self._held):
             return None
-        for keys in self._in_groups(self.intents):
-            if not await self._are_still_locked(keys):
+        for keys in self._in_groups(self._held):
+            if not await self._are_unchanged(keys):
                 return BUSY
         return None
 
-    async def _are_still_locked(self, keys: Sequence[bytes]) -> bool:
-        """Lock the keys again, which changes nothing, and return True if each still holds this attempt's intent."""
-        outcomes = await self._propose([(key, WriteIntent(self.attempt, (), holds_other_keys=True)) for key in keys])
-        return all(self._version_in(outcome) == self.intents[key] for key, outcome in zip(keys, outcomes, strict=True))
+    async def _are_unchanged(self, keys: Sequence[bytes]) -> bool:
+        """Read or lock the keys again, which changes nothing, and return True if each is as it was the first time."""
+        relock = WriteIntent(self.attempt, (), holds_other_keys=True)
+        steps = [(key, Observe(not self.intents) if key in self._observed else relock) for key in keys]
+        are_unchanged = True
+        for key, outcome in zip(keys, await self._propose(steps), strict=True):
+            if key not in self._observed:
+                are_unchanged &= self._version_in(outcome) == self.intents[key]
+            elif isinstance(outcome, ReadBackResult):
+                self.has_outdated_read |= _state_of(outcome.record) != self._observed[key]
+            else:
+                are_unchanged = False
+        return are_unchanged and not self.has_outdated_read
 
     def _version_in(self, outcome: ChangeOutcome) -> int | None:
         """Return the version of this attempt's intent in the outcome of locking a key, or None if it is not there."""
@@ -297,7 +341,8 @@ class Transaction:
         return True
 
     def _operations_on(self, key: bytes) -> tuple[AtomicOperation, ...]:
-        return tuple(self._request.operations[index][1] for index in self._indexes_by_key[key])
+        operations = self._request.operations
+        return tuple([operations[index][1] for index in self._indexes_by_key[key]])
 
 
 async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
@@ -310,6 +355,11 @@ async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
         return False
     (outcome,) = await propose([(key, _resolve_step(attempt, key, txn_record_of(outcome.record).outcome))])
     return isinstance(outcome, ReadBackResult)
+
+
+def _state_of(record: Record | None) -> tuple[int, bool]:
+    """Identify a key's state. Versions only grow, but a value that expires keeps its version."""
+    return (NONE, False) if record is None else (record.version, record.value is not None)
 
 
 def _resolve_step(attempt: TxnAttempt, key: bytes, txn_outcome: TxnOutcome | None) -> ResolveIntent:

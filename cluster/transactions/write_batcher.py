@@ -17,19 +17,26 @@ from msgspec.structs import replace
 from kvstore.cluster.model.intents import (
     BUSY,
     OUTCOME_RETENTION_MS,
-    Intent,
     TxnApplied,
     TxnAttempt,
     TxnOutcome,
     TxnRecord,
     WriteIntent,
 )
-from kvstore.cluster.model.operations import AtomicOperation, Evaluated, OperationResult, SetAction, evaluate
+from kvstore.cluster.model.operations import (
+    AtomicOperation,
+    Evaluated,
+    OperationFailed,
+    OperationResult,
+    SetAction,
+    evaluate,
+)
 from kvstore.cluster.model.requests import Condition, ConditionKind, NodeOverloaded
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE, node_id_of
+from kvstore.storage.record import Record
 
 BATCH_WRITES_MAX = 64
 """The maximum number of writes that are combined into one transaction."""
@@ -54,6 +61,8 @@ class PendingTransaction(NamedTuple):
     request: TransactionRequest
     record_key: bytes
     deadline_s: float
+    created_ms: int = 0
+    """A Unix time before which no request can have used the record key, or 0 if that is not known."""
 
 
 def can_be_batched(request: TransactionRequest, majority: int) -> bool:
@@ -81,9 +90,13 @@ class BatchTransaction(Transaction):
         )
         self._writes = writes
 
-    def _evaluate(self, key: bytes, intent: Intent) -> None:
-        """Keep the intent for confirm(), which evaluates each write with a version of its own."""
-        self._intent = intent
+    def _evaluate(self, key: bytes, record: Record | None, version: int) -> OperationFailed | None:
+        """Keep a locked key's record for confirm(), which evaluates each write with a version of its own."""
+        if record is None or not version:
+            return super()._evaluate(key, record, version)
+        self._before = record
+        self._version = version
+        return None
 
     async def confirm(self) -> NodeOverloaded | None:
         """Lock each batched write's idempotency record (the key that stores its outcome). Return BUSY on a conflict.
@@ -91,12 +104,11 @@ class BatchTransaction(Transaction):
         This replaces the usual check that a transaction's locks were not overwritten. No plain write ever goes to an
         idempotency record, so these locks need no such check.
         """
-        intent = self._intent
         # Only the last version is ever stored. The earlier writes get the numbers just below it, whose node id bits are
         # the highest node ids, which are assigned last.
-        below = intent.version - node_id_of(intent.version)
-        record = intent.before
-        versions = [*range(below - len(self._writes) + 1, below), intent.version]
+        below = self._version - node_id_of(self._version)
+        record = self._before
+        versions = [*range(below - len(self._writes) + 1, below), self._version]
         if versions[0] <= record.version:
             return BUSY
         for index, ((_, operation), version) in enumerate(zip(self._request.operations, versions, strict=True)):

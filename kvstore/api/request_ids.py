@@ -24,6 +24,7 @@ CLUSTER_TIME = "KV-Time"
 Nodes send the header only once all members support request ids, the generated ids that make a write safe to retry.
 """
 _FIELDS = re.compile(re.escape(PREFIX) + "-".join(["([0-9a-f]{1,15})"] * 4))
+_DATED_KEY = re.compile(re.escape(GENERATED_KEY_PREFIX) + "[0-9a-f]{32}-at-([0-9a-f]{1,15})")
 _HEXADECIMAL = (16, 16, 16, 16)
 _CREATED_MS = range(EPOCH_MS + 1, EPOCH_MS + (1 << 40))
 
@@ -31,6 +32,17 @@ _CREATED_MS = range(EPOCH_MS + 1, EPOCH_MS + (1 << 40))
 def to_idempotency_key(client: int, number: int, created_ms: int, finished_below: int) -> str:
     """Return the idempotency key that encodes the fields of a RequestId."""
     return f"{PREFIX}{client:x}-{number:x}-{created_ms:x}-{finished_below:x}"
+
+
+def with_creation_time(generated_key: str, created_ms: int) -> str:
+    """Add the cluster's time to a transaction's generated idempotency key, which spares its commit a Paxos prepare."""
+    return f"{generated_key}-at-{created_ms:x}"
+
+
+def creation_time_of(key: str) -> int:
+    """Return the time that with_creation_time() has added to an idempotency key, or 0."""
+    created_ms = int(dated[1], 16) if (dated := _DATED_KEY.fullmatch(key)) else 0
+    return created_ms if created_ms in _CREATED_MS else 0
 
 
 def parse(text: str, checksum: int) -> RequestId | None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from itertools import count
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.model.intents import TransactionStep, TxnApplied, WriteIntent
 from tests.simulation.history import Violation
 from tests.simulation.machine import Machine
@@ -31,24 +33,24 @@ async def fail_coordinator(
 ) -> asyncio.Future[Any]:
     """Start transfers on the machine, and make it fail after `step` proposals. Return a future of the responses."""
     await world.wait_until(lambda: not world.member_activity(), END_S, "all members are healthy and idle")
-    context = machine.process.node.context
+    coordinator = machine.process.node.coordinator
     steps = count()
     reached = asyncio.Event()
-    submit = context.submit
+    submit = coordinator.submit
     client = TransactionClient(world, "doomed", step)
 
-    def submit_or_delay(key: bytes, change: Any, *arguments: Any) -> None:
-        if isinstance(change, TransactionStep) and next(steps) >= step:
+    def submit_or_delay(batch: ChangeBatch, indexes: Sequence[int] = (0,), *rejected_by: Any) -> None:
+        if isinstance(batch.changes[indexes[0]][1], TransactionStep) and not rejected_by and next(steps) >= step:
             reached.set()
-            world.loop.call_later(2 * STEP_DELAY_S, submit, key, change, *arguments)
+            world.loop.call_later(2 * STEP_DELAY_S, submit, batch, indexes)
         else:
-            submit(key, change, *arguments)
+            submit(batch, indexes, *rejected_by)
 
-    context.submit = submit_or_delay
+    coordinator.submit = submit_or_delay
     responses = asyncio.gather(*(client.execute(machine.host, client.new_transfer(1)) for _ in range(transfers)))
     await reached.wait()
     await asyncio.sleep(STEP_DELAY_S)
-    context.submit = submit
+    coordinator.submit = submit
     if failure == "paused":
         machine.process.lifetime.pause()
     else:
@@ -79,8 +81,10 @@ async def resend_intent(world: SimulatedWorld) -> None:
     """Deliver one intent of a finished transfer again, as a primary that was presumed dead could."""
     client = TransactionClient(world, "client", 0)
     machine = world.machines[0]
-    context = machine.process.node.context
-    with patch.object(context, "submit", wraps=context.submit) as submit:
+    node = machine.process.node
+    with patch.object(node.coordinator, "submit", wraps=node.coordinator.submit) as submit:
         await client.execute(0, client.new_transfer(1))
-    late = next(call.args for call in submit.call_args_list if isinstance(call.args[1], WriteIntent))
-    world.loop.call_soon(context.submit, *late, context=machine.process.lifetime.context)
+    batches = (call.args[0] for call in submit.call_args_list)
+    late = next(batch for batch in batches if isinstance(batch.changes[0][1], WriteIntent))
+    resent = (*late.changes[0], late.needed, late.deadline_s, lambda _: None)
+    world.loop.call_soon(node.context.submit, *resent, context=machine.process.lifetime.context)

@@ -468,11 +468,11 @@ MUTANTS = (
         _REBALANCING,
     ),
     Mutant(
-        "read-lock-dropped-early",
-        "A key that a transaction only reads stays locked until all other keys are locked.",
+        "reads-not-confirmed",
+        "A key that a transaction only reads must be unchanged after all other keys are locked.",
         "Write skew occurs, and snapshots show half of a transfer.",
         lambda: [
-            patch("kvstore.cluster.transactions.transaction.Transaction", mutant_patches.TransactionThatDropsReadLocks)
+            patch("kvstore.cluster.transactions.transaction.Transaction", mutant_patches.TransactionThatTrustsItsReads)
         ],
         _TRANSACTIONS,
     ),
@@ -516,7 +516,7 @@ MUTANTS = (
         "repetition-not-recognised",
         "All attempts with the same idempotency key share one transaction record.",
         "A transaction is applied twice.",
-        lambda: [patch.object(TransactionService, "_record_key_of", mutant_patches.random_record_key)],
+        lambda: [patch.object(TransactionService, "_with_record", mutant_patches.with_new_record)],
         replace(_TRANSACTIONS, idempotency_keys=1.0),
     ),
     Mutant(

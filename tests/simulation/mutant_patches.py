@@ -18,7 +18,7 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.epochs import abort_change
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.changes import PutChange
-from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, WriteIntent, txn_record_of
+from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, txn_record_of
 from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
 from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
@@ -36,8 +36,8 @@ from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.transactions.outcomes import TransactionRequest
-from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, TransactionService
-from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
+from kvstore.cluster.transactions.service import TransactionService
+from kvstore.cluster.transactions.transaction import Propose, Transaction
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.ranges import digest_of
@@ -234,25 +234,10 @@ async def skip_drop(self: PartitionOperations, partition: int, limit: int) -> in
 # -- transactions ------------------------------------------------------------------------------------------------
 
 
-class TransactionThatDropsReadLocks(Transaction):
-    def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
-        written = {key for key, operation in request.operations if operation.writes}
-
-        async def propose_and_drop(steps: Any) -> Any:
-            outcomes = await propose(steps)
-            await propose(
-                [
-                    (key, ResolveIntent(attempt))
-                    for key, step in steps
-                    if type(step) is WriteIntent and key not in written
-                ]
-            )
-            return outcomes
-
-        super().__init__(request, attempt, propose_and_drop, check)
-
-    async def confirm(self) -> None:
-        """Skip the confirmation, which would detect the dropped read locks."""
+class TransactionThatTrustsItsReads(Transaction):
+    async def confirm(self) -> Any:
+        self._held = {key: outcome for key, outcome in self._held.items() if key in self.intents}
+        return await super().confirm()
 
 
 async def presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
@@ -268,8 +253,8 @@ def txn_record_without_aborts(record: Record | None) -> TxnRecord:
     return structs.replace(txn_record_of(record), aborted=())
 
 
-def random_record_key(self: TransactionService, request: TransactionRequest) -> bytes:
-    return TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode()
+def with_new_record(self: TransactionService, request: TransactionRequest, deadline_s: float) -> Any:
+    return self._with_new_record(request, deadline_s)
 
 
 def digest_without_tombstones(key: bytes, ballot: int) -> tuple[int, int]:

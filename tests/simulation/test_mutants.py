@@ -36,7 +36,7 @@ QUICK = (
     "abort-beside-the-last-step",
     "digest-without-tombstones",
     "digests-not-compared",
-    "read-lock-dropped-early",
+    "reads-not-confirmed",
     "decision-forgotten",
     "late-prepare",
     "commit-after-abort",

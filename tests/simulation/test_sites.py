@@ -121,6 +121,20 @@ def test_strong_requests_take_one_round_trip_from_a_site_without_the_primary(del
     at_sites(script, delay_s)
 
 
+@pytest.mark.parametrize("second", [AddAction("1"), None])
+def test_transaction_takes_three_round_trips_from_a_site_without_its_primaries(second: AddAction | None) -> None:
+    async def script(site: Site) -> None:
+        keys = [site.name_with_primary(1).encode(), site.name_with_primary(2).encode()]
+        operations = list(zip(keys, (AtomicOperation(AddAction("1")), AtomicOperation(second)), strict=True))
+        for _ in range(2):
+            await asyncio.sleep(1)
+            outcome = await site.send(lambda node: node.transactions.execute(TransactionRequest(operations, 2, 4.0)))
+            assert isinstance(outcome, TxnCompleted)
+        assert site.took_s < 3 * 3 * site.options.delay_s  # A delay has 50% of jitter.
+
+    at_sites(script)
+
+
 @pytest.mark.parametrize("primary", [HERE, 1])
 def test_weak_write_waits_only_for_the_local_disk_and_later_requests_of_its_node_see_it(primary: int) -> None:
     async def script(site: Site) -> None:

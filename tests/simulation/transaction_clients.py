@@ -44,6 +44,7 @@ from kvstore.cluster.transactions.outcomes import (
 from tests.simulation.clients import BURST_MAX, SimulatedClient, text_of
 from tests.simulation.history import ClientOperation, Violation
 from tests.simulation.lock_clients import LockClient
+from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import CONNECTION_BROKEN, ConnectionBroken
 from tests.simulation.transaction_checks import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, SavedBackup, TransactionCall
 
@@ -103,9 +104,10 @@ class TransactionClient(SimulatedClient):
         elif random.random() >= options.idempotency_keys:
             outcomes = [await self._send(host, request, call)]
         else:
-            request = replace(
-                request, idempotency_key=TxnIdempotencyKey(self._new_value().encode(), b"same", random.random() < 0.5)
-            )
+            is_generated = random.random() < 0.5
+            created_ms = WALL_START_MS + int(self.loop.time() * 1000) if is_generated else 0
+            key = TxnIdempotencyKey(self._new_value().encode(), b"same", is_generated, created_ms=created_ms)
+            request = replace(request, idempotency_key=key)
             hosts = [host, self.node()] if random.random() < 0.2 else [host]
             outcomes = await asyncio.gather(*(self._send(target, request, call) for target in hosts))
             while len(outcomes) < TRIES_MAX and random.random() < (0.2 if call.result else 0.8):

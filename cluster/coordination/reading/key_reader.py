@@ -22,7 +22,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
-from kvstore.cluster.model.intents import intent_of, txn_record_of
+from kvstore.cluster.model.intents import BUSY, intent_of, txn_record_of
 from kvstore.cluster.model.requests import (
     NodeOverloaded,
     ReadOk,
@@ -73,11 +73,23 @@ class KeyReader:
         return await outcome
 
     def begin_read(
-        self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None], *, with_deferred: bool = True
+        self,
+        request: ReadRequest,
+        on_outcome: Callable[[ReadOutcome], None],
+        *,
+        with_deferred: bool = True,
+        waits: bool = True,
     ) -> None:
-        """Start reading a key. `on_outcome` is called exactly once, possibly before this method returns."""
+        """Start reading a key. `on_outcome` is called exactly once, possibly before this method returns.
+
+        Unless it `waits`, a strong read never asks the key's primary, where it could wait for a transaction. It returns
+        an intent or an expired value as it is, and BUSY if the replicas do not agree.
+        """
         if self._deferred and with_deferred and (deferred := self._deferred.get(request.key)) is not None:
-            self._read_with_deferred(request, deferred, on_outcome)
+            if waits:
+                self._read_with_deferred(request, deferred, on_outcome)
+            else:
+                on_outcome(BUSY)
             return
         topology = self._topology()
         partition = partition_of(request.key, topology.partitions)
@@ -105,6 +117,7 @@ class KeyReader:
             sets = topology.replica_sets[partition]
             alive = tuple(sorted(alive, key=lambda node_id: [node_id not in replica_set for replica_set in sets]))
         read = _ReadRun(self, topology, request, node_ids, alive, on_outcome)
+        read.waits = waits
         two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
         if request.level is Level.STRONG and two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
@@ -213,7 +226,18 @@ class KeyReader:
 class _ReadRun:
     """One read of a key that has to wait for replies from replicas."""
 
-    __slots__ = ("_alive", "_node_ids", "_on_outcome", "_read", "_reader", "_request", "_topology", "deadline_s")
+    __slots__ = (
+        "_alive",
+        "_node_ids",
+        "_on_outcome",
+        "_read",
+        "_reader",
+        "_request",
+        "_topology",
+        "deadline_s",
+        "waits",
+    )
+    waits: bool
 
     def __init__(
         self,
@@ -264,8 +288,11 @@ class _ReadRun:
 
     def _on_result(self, result: Agreed | NewestRecord | NeedsReadBack) -> None:
         context = self._reader.context
+        if isinstance(result, NeedsReadBack) and not self.waits:
+            call_safely(self._on_outcome, BUSY)
+            return
         if isinstance(result, NeedsReadBack) or (
-            isinstance(result, Agreed) and needs_read_back(context, result.record)
+            isinstance(result, Agreed) and self.waits and needs_read_back(context, result.record)
         ):
             change = new_read_back(context)
             majority = self._topology.majority

@@ -56,6 +56,10 @@ class ChangeBatch(msgspec.Struct, eq=False):
     """A version that the writes must supersede, although it may belong to a weak write that the primary has not seen.
     A ballot that was prepared before that write would be too low.
     """
+    first_ballot: int = NONE
+    """The lowest ballot of a new key, under which this node may propose the batch's only write without a prepare. It is
+    used once, and never forwarded (transactions/first_ballots.py).
+    """
 
     @property
     def is_hintable(self) -> bool:
@@ -66,6 +70,10 @@ class ChangeBatch(msgspec.Struct, eq=False):
     def replica_deadline_s(self) -> float:
         """The time at which this node stops waiting for replicas to accept the writes."""
         return min(self.deadline_s, self.hint_at_s)
+
+    def take_first_ballot(self) -> int:
+        ballot, self.first_ballot = self.first_ballot, NONE
+        return ballot
 
     def pending(self, index: int = 0) -> PendingWrite:
         key, change = self.changes[index]

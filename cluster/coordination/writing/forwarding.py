@@ -25,7 +25,7 @@ from kvstore.cluster.coordination.writing.batch import ChangeBatch, Witness
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
-from kvstore.cluster.model.intents import TransactionStep, blocks_other_writes
+from kvstore.cluster.model.intents import CommitOrAbort, TransactionStep, WriteIntent, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
@@ -48,6 +48,8 @@ from kvstore.storage.keyspace import slices_of
 
 Resubmit = Callable[[ChangeBatch, Sequence[int], tuple[int, ...]], None]
 """The signature of Coordinator.submit: a batch, the indexes of the writes to send, and the node ids to skip."""
+_AWAITED_CHANGES = PutChange | AtomicOperation | WriteIntent | CommitOrAbort
+"""The writes for which a client waits, so that an early reply saves time."""
 
 
 class ForwardedWrites(HasDeadline):
@@ -90,8 +92,8 @@ class ForwardedWrites(HasDeadline):
             if request_id_of(change) is not None and not context.peer_health.keeps_request_logs(primary):
                 self._try_next_node(batch)  # An older release would apply the write without logging its id.
                 return
-            is_client_write = isinstance(change, PutChange | AtomicOperation)
-            witness_id = choose_witness(context, self._topology, key, primary) if is_client_write else None
+            is_awaited = isinstance(change, _AWAITED_CHANGES)
+            witness_id = choose_witness(context, self._topology, key, primary) if is_awaited else None
             request = Forward(key, change, batch.needed, budget_ms, batch.redirects, witness_id, batch.above)
             context.transport.send(primary, request, with_witness(context, key, witness_id, self._on_reply))
         else:  # A batch of several changes contains only puts.

@@ -18,6 +18,9 @@ from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
+EARLY_INTENT_BYTES_MAX = 64 << 10
+"""A larger intent gets no early reply, because both replies would carry it."""
+
 
 def outcome_of(
     change: Change | Compute, result: Chosen | ChangeRejected, names: tuple[str, ...]
@@ -47,6 +50,8 @@ def reply_early(write: PendingWrite, topology: Topology, own_id: int, proposed: 
     """Send a write's coordinator the outcome that holds if its witness, like this node, has accepted the proposal."""
     witness = write.batch.witness
     if witness is None or witness.node_id == own_id or witness.node_id not in topology.replicas_of(write.key):
+        return
+    if type(write.change) is WriteIntent and len(proposed.record.value or b"") > EARLY_INTENT_BYTES_MAX:
         return
     node_ids = (own_id, witness.node_id)
     if topology.votes_of(write.key)(node_ids) >= max(write.batch.needed, topology.majority):

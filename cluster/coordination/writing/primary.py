@@ -213,6 +213,8 @@ class Primary:
                 self.finish(write, ReplicasUnavailable(write.batch.needed, available, topology.names(alive)))
                 continue
             prepared = take_prepared(key, max(expired_up_to, write.batch.above) if write.batch.above else expired_up_to)
+            if write.batch.first_ballot:
+                prepared = prepared or PreparedBallot(write.batch.take_first_ballot(), None)
             queue = self.queues[key]
             proposed = write
             accept = None

@@ -72,18 +72,22 @@ class UnpreparedPuts:
         """
         self._owner_since_ms = max(self._owner_since_ms, self._ballots.latest_ms() + self._skew_ms)
 
+    def is_in_the_future(self, created_ms: int) -> bool:
+        """Return True if the creation time of a request is further ahead than a correct clock can be."""
+        return created_ms > self._ballots.now_ms() + self._skew_ms + FRESH_MS
+
     def admit(self, key: bytes, change: object, request: RequestId, topology: Topology) -> bool:
         """Count an attempt of a write, and make this node's next ballots later than the timestamp in its request id.
 
         Return False if that timestamp is too far in the future.
         """
         ballots = self._ballots
-        if request.created_ms > ballots.now_ms() + self._skew_ms + FRESH_MS:
+        if self.is_in_the_future(request.created_ms):
             return False
         if not is_unconditional_put(change):
             ballots.absorb(ballot_of(request.created_ms, 0, 1))
             return True
-        lead_ms = 0 if self._is_owner(key, request, topology) else 2 * FRESH_MS
+        lead_ms = 0 if self.is_owner(key, request.created_ms, topology) else 2 * FRESH_MS
         ballots.absorb(ballot_of(request.created_ms + lead_ms, 0, 1))
         attempts = self._attempts
         arrivals = self._arrivals
@@ -96,9 +100,10 @@ class UnpreparedPuts:
             arrivals.append(request)
         return True
 
-    def _is_owner(self, key: bytes, request: RequestId, topology: Topology) -> bool:
+    def is_owner(self, key: bytes, created_ms: int, topology: Topology) -> bool:
+        """Return True if this node has been the key's only owner since a request was created."""
         is_first_replica = topology.change is None and topology.replicas_of(key)[0] == self._own_id
-        return is_first_replica and request.created_ms > self._owner_since_ms
+        return is_first_replica and created_ms > self._owner_since_ms
 
     def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:
         """Return the ballot that this node's proposal of a put must exceed, or NONE if there is no such bound.
@@ -108,7 +113,7 @@ class UnpreparedPuts:
         """
         if type(change) is not PutChange or change.request_id is None or not is_unconditional_put(change):
             return NONE
-        if self._is_owner(key, change.request_id, topology):
+        if self.is_owner(key, change.request_id.created_ms, topology):
             return NONE
         return ballot_of(change.request_id.created_ms + FRESH_MS + 1, 0, 1)
 

@@ -6,7 +6,7 @@ Each function returns the same message that Proposer.run() would send first.
 from __future__ import annotations
 
 from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, PutChange, is_unconditional_put
-from kvstore.cluster.model.intents import TransactionStep, WriteIntent
+from kvstore.cluster.model.intents import AllowExpiry, TransactionStep, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -16,6 +16,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.protocol.writes import retries
+from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 _FAST_PATH_CHANGES = PutChange | Compute | TransactionStep
@@ -40,6 +41,8 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
     ):
         return None
     record = change.apply(base, prepared.ballot)
+    if type(change) is AllowExpiry:
+        next_ballot = NONE  # This is the last write of a transaction record.
     return None if record is None else Accept(key, retries.with_request_log(change, base, record), next_ballot)
 
 

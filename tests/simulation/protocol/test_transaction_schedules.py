@@ -5,42 +5,37 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.model.intents import BUSY, CommitOrAbort, ResolveIntent, TxnAttempt, TxnRecord
+from kvstore.cluster.model.intents import BUSY, CommitOrAbort, ResolveIntent, TxnAttempt, TxnRecord, visible_record
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
+from kvstore.storage.record import Record
+from tests.simulation.protocol import first_ballot_model, transaction_model
+from tests.simulation.protocol.first_ballot_model import FirstBallotModel
 from tests.simulation.protocol.transaction_model import TransactionModel
 from tests.support.tiers import with_seeds
 
 _original_record = TxnRecord.record
 _original_apply = CommitOrAbort.apply
+_original_confirm = Transaction.confirm
 
 
 async def _confirm_nothing(self: Transaction) -> None:
     return None
 
 
-async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
-    """Release the lock on each key that is only read, as soon as the key has been read."""
-    propose = self._propose
-
-    async def dropping(steps: list) -> list:
-        outcomes = await propose(steps)
-        await propose([(key, ResolveIntent(self.attempt)) for key, lock in steps if not lock.operations[-1].writes])
-        return outcomes
-
-    self._propose = dropping
-    obstacle = await _original_lock_all(self, in_order)
-    self._propose = propose
-    return obstacle or self._compute_result()
-
-
-_original_lock_all = Transaction._lock_all
+async def _confirm_only_intents(self: Transaction) -> object:
+    self._held = {key: outcome for key, outcome in self._held.items() if key in self.intents}
+    return await _original_confirm(self)
 
 
 async def _confirm_last_group(self: Transaction) -> object:
-    *_, keys = self._in_groups(self.intents)
-    return None if await self._are_still_locked(keys) else BUSY
+    *_, keys = self._in_groups(self._held)
+    return None if await self._are_unchanged(keys) else BUSY
+
+
+def _read_under_any_intent(record: Record) -> Record:
+    return visible_record(record).with_ballot(record.ballot, weak=False)
 
 
 async def _presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> None:
@@ -52,7 +47,13 @@ async def _close_at_once(self: Transaction) -> None:
 
 
 MUTANTS = {
-    "a read lock is dropped early": (Transaction, "_lock_all", _drop_read_locks),
+    "reads are not confirmed": (Transaction, "confirm", _confirm_only_intents),
+    "a second read is not compared with the first": (transaction, "_state_of", lambda record: None),
+    "a read ignores a transaction that changes the key": (
+        transaction_model,
+        "ignoring_read_lock",
+        _read_under_any_intent,
+    ),
     "intents are not confirmed": (Transaction, "confirm", _confirm_nothing),
     "only the last group of intents is confirmed": (Transaction, "confirm", _confirm_last_group),
     "the decision is closed before the late unlock": (Transaction, "finish", _close_at_once),
@@ -83,3 +84,14 @@ def test_transaction_schedules_are_strictly_serializable(seeds: range) -> None:
 def test_schedules_catch_transaction_mutant(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[mutant])
     assert not all(TransactionModel(seed).is_serializable() for seed in range(30_000))
+
+
+@with_seeds(500, 10_000)
+def test_transaction_record_with_a_lowest_ballot_has_one_outcome(seeds: range) -> None:
+    assert [seed for seed in seeds if not FirstBallotModel(seed).has_one_outcome()] == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mutant", first_ballot_model.MUTANTS)
+def test_schedules_catch_lowest_ballot_mutant(mutant: str) -> None:
+    assert not all(FirstBallotModel(seed, mutant).has_one_outcome() for seed in range(10_000))

@@ -7,7 +7,7 @@ One serial order must explain all results.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import count
@@ -17,7 +17,7 @@ from types import coroutine
 from typing import Any
 
 from kvstore.cluster.model.changes import READ_BACK
-from kvstore.cluster.model.intents import AllowExpiry, TransactionStep, TxnAttempt, intent_of
+from kvstore.cluster.model.intents import BUSY, AllowExpiry, TransactionStep, TxnAttempt, ignoring_read_lock, intent_of
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, GetAction
 from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
@@ -25,7 +25,7 @@ from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.cluster.transactions.write_batcher import BatchTransaction, PendingTransaction
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 
 KEYS = (b"x", b"y")
 MINUTE_MS = 60_000
@@ -109,7 +109,7 @@ class TransactionModel:
 
     def transact(self, label: bytes) -> None:
         """Start a transaction that reads all keys and appends to some. The request arrives once or twice."""
-        call = ModelTransaction(self.next_tick(), label, self.random.sample(KEYS, self.random.randint(1, 2)))
+        call = ModelTransaction(self.next_tick(), label, self.random.sample(KEYS, self.random.choice((0, 1, 1, 2))))
         operations = [(key, AtomicOperation(GetAction())) for key in KEYS] + [
             (key, AtomicOperation(AppendAction(label, "", 99))) for key in call.appends
         ]
@@ -118,10 +118,13 @@ class TransactionModel:
             attempt = TxnAttempt(label, self.next_tick(), 0, self.now_ms)
             sizes = {key: self.random.choice([0, 0, transaction.GROUP_BYTES_MAX]) for key in KEYS}
             request = TransactionRequest(operations, 0, 1.0, TxnIdempotencyKey(label, b""), stored_sizes=sizes)
-            self.advance(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
+            txn = transaction.Transaction(request, attempt, propose, self.check)
+            self.advance(
+                self.coordinate([call], txn, request.read_only_keys() if self.random.random() < 0.7 else set())
+            )
 
     async def check(self, locked: Mapping[bytes, ReadBackResult]) -> bool:
-        """Check the intents one key at a time, with other events in between. Sometimes report that the check failed."""
+        """Check the records one key at a time, with other events in between. Sometimes report that the check failed."""
         if self.random.random() < 0.3:
             return False
         for key, outcome in locked.items():
@@ -146,8 +149,11 @@ class TransactionModel:
         attempt = TxnAttempt(b"group", self.next_tick(), 0, self.now_ms)
         self.advance(self.coordinate(calls, BatchTransaction(members, attempt, propose, self.check)))
 
-    async def coordinate(self, calls: list[ModelTransaction], txn: transaction.Transaction) -> None:
-        outcome = await txn.run(in_order=self.random.random() < 0.5, may_unlock_later=self.random.random() < 0.7)
+    async def coordinate(
+        self, calls: list[ModelTransaction], txn: transaction.Transaction, unlocked_keys: Set[bytes] = frozenset()
+    ) -> None:
+        in_order, may_unlock_later = self.random.random() < 0.5, self.random.random() < 0.7
+        outcome = await txn.run(in_order=in_order, unlocked_keys=unlocked_keys, may_unlock_later=may_unlock_later)
         for call in calls if isinstance(outcome, TxnCompleted) else ():
             seen = [
                 (key, result.returned_value.value)
@@ -179,8 +185,10 @@ class TransactionModel:
         for index in range(len(steps)):
             self.schedule(partial(deliver, index))
 
-    def apply(self, key: bytes, step: TransactionStep) -> ReadBackResult:
+    def apply(self, key: bytes, step: TransactionStep | transaction.Observe) -> Any:
         base = self.records.get(key)
+        if isinstance(step, transaction.Observe):
+            return BUSY if is_intent(found := ignoring_read_lock(base)) else ReadBackResult(found, ())
         if base is None or base.is_expired(self.now_ms):
             base = Record(1, 1, False, None)
         if key not in KEYS and (intent := intent_of(base)) is not None and self.random.random() < 0.5:

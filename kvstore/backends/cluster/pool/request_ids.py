@@ -91,9 +91,10 @@ class RequestIds:
 
     def needs_time(self, endpoint: str) -> bool:
         """Return True if the node may support request ids, but its clock is not known or was read too long ago."""
-        return endpoint not in self._without_ids and self._node_ms(endpoint) is None
+        return endpoint not in self._without_ids and self.node_ms(endpoint) is None
 
-    def _node_ms(self, endpoint: str) -> int | None:
+    def node_ms(self, endpoint: str) -> int | None:
+        """Return the time on the node's clock in Unix milliseconds, or None if it is not known."""
         if (sample := self._samples.get(endpoint)) is None:
             return None
         passed_s = self._clock.monotonic_s() - sample.monotonic_s
@@ -102,7 +103,7 @@ class RequestIds:
 
     def issue(self, endpoint: str) -> IssuedRequestId | None:
         """Return a new request id, or None if the node's clock or its support for request ids is not known yet."""
-        if (now_ms := self._node_ms(endpoint)) is None:
+        if (now_ms := self.node_ms(endpoint)) is None:
             return None
         is_blocking = waits.is_blocking()
         try:

@@ -86,6 +86,8 @@ class RequestAttempts:
         """
         self._route = pool.route_of(request)
         self._may_have_id = request.may_have_id and request.is_key_optional
+        self._key = request.idempotency_key
+        self._may_date_key = request.is_key_optional and request.path == TXN
         self._id: IssuedRequestId | None = None
         self._tokens = {} if request.lock_tokens is None else request.lock_tokens
         self._client: SmallClient[Any] = pool.blocking if is_blocking else pool.pipeline
@@ -254,7 +256,7 @@ class RequestAttempts:
             is_keyless = request.is_key_optional and began_s < self._pool.keyless_until_s.get(
                 self._write_kind(endpoint), 0.0
             )
-            policy.key = None if is_keyless else request.idempotency_key
+            policy.key = None if is_keyless else self._key
         response = None
         try:
             response = await self._exchange(endpoint, token, silence)
@@ -427,6 +429,10 @@ class RequestAttempts:
         if policy.key and self._may_have_id and not policy.may_be_applied:
             self._id = self._id or pool.ids.issue(endpoint)
             policy.key = policy.key if self._id is None else self._id.key
+        elif self._may_date_key:
+            self._may_date_key = False  # All attempts must have the same key, because a proxy may repeat any of them.
+            if policy.key and (now_ms := pool.ids.node_ms(endpoint)):
+                policy.key = self._key = request_ids.with_creation_time(policy.key, now_ms)
         call = build_call(request, policy, self._timeout_s, self._now_s(), deadline_s)
         if policy.key and not policy.key.startswith(request_ids.PREFIX) and pool.connections.uses_token(endpoint):
             call.headers |= self._authorization

@@ -45,7 +45,9 @@ def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO
     if context.request.raw_path.startswith(GETSET.path) and request_ids.parse(key, 0) is not None:
         secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
     name = msgpack.encode((key, secret))
-    return TxnIdempotencyKey(name, fingerprints.legacy, is_unique, fingerprints.versioned)
+    return TxnIdempotencyKey(
+        name, fingerprints.legacy, is_unique, fingerprints.versioned, request_ids.creation_time_of(key)
+    )
 
 
 def request_id_of(context: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:

@@ -9,13 +9,14 @@ import pytest
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
-from kvstore.cluster.model.operations import AtomicOperation, SetAction
+from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction
 from kvstore.cluster.model.requests import ReadOk
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
     DigestRead,
     IsTxnRunning,
+    Prepare,
     PrepareMany,
     ReadRecord,
 )
@@ -50,10 +51,12 @@ async def write_new(cluster: Cluster, keys: list[bytes], needed: int = 2) -> obj
 
 def hold_back(cluster: Cluster, kind: type) -> list[tuple]:
     """Keep node 0 from submitting its transaction steps of this kind, and return the list that collects them."""
-    context = cluster.nodes[0].context
+    coordinator = cluster.nodes[0].coordinator
     held = []
-    submit = context.submit
-    context.submit = lambda *step: held.append(step) if type(step[1]) is kind else submit(*step)
+    submit = coordinator.submit
+    coordinator.submit = lambda batch, *rest: (
+        held.append(batch) if type(batch.changes[0][1]) is kind else submit(batch, *rest)
+    )
     return held
 
 
@@ -67,6 +70,19 @@ async def test_transaction_responds_after_two_rounds() -> None:
     assert (now_s() - began_s) // SLOW_S == 2  # The clock is virtual.
     assert {type(request).__name__ for _, request in recorded} == {"Forward", "PrepareMany", "AcceptMany", "DigestRead"}
     await until(lambda: all(cluster.values_on_disk(key) == [b"new"] * 3 for key in keys))
+
+
+async def test_first_attempt_with_a_dated_key_commits_without_a_prepare_and_its_retries_are_replayed() -> None:
+    cluster, keys = await with_two_keys()
+    owner = cluster.nodes[cluster.nodes[0].services.topology().replicas_of(keys[0])[0]]
+    key = TxnIdempotencyKey(b"id", b"", True, created_ms=owner.ballots.latest_ms())
+    request = TransactionRequest([(key, AtomicOperation(AppendAction(b"+", "", 9))) for key in keys], 2, 5.0, key)
+    recorded = record_requests(cluster)
+    first = await owner.transactions.execute(request)
+    assert not {type(request) for _, request in recorded} & {Prepare, PrepareMany}
+    for node in cluster.nodes:
+        assert (await node.transactions.execute(request)).result == first.result
+    assert [(await cluster.get(2, key)).record.value for key in keys] == [b"old+", b"old+"]
 
 
 async def test_transaction_that_needs_more_than_a_majority_responds_after_the_unlock() -> None:

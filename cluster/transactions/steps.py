@@ -1,0 +1,159 @@
+"""Carries out the steps of a transaction attempt: it sends each write to its key's primary, and runs each read."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.expiry import is_expired, needs_read_back
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.writing.batch import ChangeBatch
+from kvstore.cluster.model.changes import READ_BACK
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.intents import BUSY, CommitOrAbort, ResolveIntent, WriteIntent, ignoring_read_lock
+from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, TimedOut
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.transactions.confirmation import IntentChecker
+from kvstore.cluster.transactions.transaction import Observe
+from kvstore.storage.ballot import NONE, ballot_of
+
+RESOLVE_TIMEOUT_S = 2.0
+"""The timeout for a transaction's background cleanup, such as unlocking a key or letting its stored outcome expire."""
+RETRY_DELAY_S = 0.02
+"""The delay before a transaction's commit is retried, and the longest random delay before a retry after a conflict."""
+
+Steps = Sequence[tuple[bytes, Change | Observe]]
+
+
+class StepRunner:
+    """Runs the steps of one transaction attempt, or of one piece of cleanup, until a deadline."""
+
+    def __init__(
+        self,
+        services: NodeServices,
+        coordinator: Coordinator,
+        checker: IntentChecker,
+        deadline_s: float,
+        created_ms: int = 0,
+    ) -> None:
+        """Create the runner. No write of a transaction record gets a ballot from before `created_ms`."""
+        self._context = services.context
+        self._barriers = services.replica.barriers
+        self._ended_barriers = self._barriers.ended
+        self._coordinator = coordinator
+        self._checker = checker
+        self._majority = services.topology().majority
+        self._deadline_s = deadline_s
+        self._record_floor = created_ms and ballot_of(created_ms, 0, 0)
+        self.lock_deadline_s = deadline_s
+        """The time by which the keys must be locked or read."""
+        self.needed = self._majority
+        """The number of replicas that must have each committed value."""
+        self.first_ballot = NONE
+        """The ballot under which the commit needs no prepare, or NONE (first_ballots.py)."""
+
+    async def propose(self, steps: Steps) -> list[ChangeOutcome]:
+        """Run the steps of one phase concurrently, and return their outcomes in order.
+
+        A commit or abort is retried until it is chosen or the deadline passes, because the transaction's outcome is
+        unknown until then.
+        """
+        outcomes = await self._begin(steps)
+        kind = type(steps[0][1])
+        while kind is CommitOrAbort and type(outcomes[0]) is not ReadBackResult:
+            if self._context.clock.monotonic_s() + RETRY_DELAY_S >= self._deadline_s:
+                break
+            await asyncio.sleep(RETRY_DELAY_S)
+            outcomes = await self._begin(steps)
+        for step, outcome in zip(steps, outcomes, strict=True):
+            if type(outcome) is ReadBackResult:
+                if outcome.record is not None:
+                    self._context.ballots.absorb(outcome.record.ballot)
+            elif kind is ResolveIntent:
+                self.submit_in_background([step])
+        return outcomes
+
+    def submit_in_background(self, steps: Steps) -> None:
+        """Start cleanup steps with a deadline of their own, and ignore their outcomes."""
+        deadline_s = self._context.clock.monotonic_s() + RESOLVE_TIMEOUT_S
+        self._submit(ChangeBatch(steps, self._majority, deadline_s, _ignore))  # type: ignore[arg-type]
+
+    def prepare_commit(self, record_key: bytes) -> None:
+        """Prepare a ballot for the transaction record while the keys are being locked."""
+        batch = ChangeBatch([(record_key, READ_BACK)], self._majority, self._deadline_s, _ignore)
+        batch.above = self._record_floor
+        self._submit(batch)
+
+    async def check(self, held: Mapping[bytes, ReadBackResult]) -> bool:
+        """Return True if every key still holds the record in `held`. False means only that this is not certain."""
+        if not await self._checker.are_in_place(held, self._deadline_s):
+            return False
+        return not any(
+            self._may_have_purged() if outcome.record is None else is_expired(self._context, outcome.record)
+            for outcome in held.values()
+        )
+
+    def _may_have_purged(self) -> bool:
+        """Return True if a key that is absent now may have been created, deleted and purged during this attempt.
+
+        Every purge needs a GC barrier on every member, which ends after the purged writes were made.
+        """
+        return self._barriers.ended != self._ended_barriers
+
+    def _begin(self, steps: Steps) -> asyncio.Future[list[ChangeOutcome]]:
+        phase = _Phase(len(steps))
+        batch = ChangeBatch(steps, self._majority, self._deadline_s, phase.on_outcomes)  # type: ignore[arg-type]
+        for key, step in steps:
+            if type(step) is ResolveIntent:
+                if step.committed:
+                    batch.needed = max(self.needed, self._majority)
+            elif not key[0]:  # This is an internal key, usually a transaction record.
+                batch.above = self._record_floor
+            if (type(step) is WriteIntent and step.operations) or (type(step) is Observe and step.waits):
+                batch.deadline_s = self.lock_deadline_s
+            elif type(step) is CommitOrAbort:
+                batch.first_ballot, self.first_ballot = self.first_ballot, NONE
+        self._submit(batch)
+        return phase.finished
+
+    def _submit(self, batch: ChangeBatch) -> None:
+        steps: Steps = batch.changes  # type: ignore[assignment]
+        for index, (key, step) in enumerate(steps):
+            if type(step) is Observe:
+                timeout_s = batch.deadline_s - self._context.clock.monotonic_s()
+                request = ReadRequest(key, Level.STRONG, self._majority, timeout_s)
+                self._coordinator.reader.begin_read(request, partial(self._on_read, batch, index), waits=step.waits)
+            else:
+                self._coordinator.submit(batch, (index,))
+
+    def _on_read(self, batch: ChangeBatch, index: int, found: ReadOutcome) -> None:
+        outcome: object = BUSY if isinstance(found, TimedOut) else found
+        if isinstance(found, ReadOk):
+            record = ignoring_read_lock(found.record)
+            is_unsettled = self._may_have_purged() if record is None else needs_read_back(self._context, record)
+            outcome = BUSY if is_unsettled else ReadBackResult(record, found.replicas)
+        batch.on_outcomes([(index, outcome)])
+
+
+class _Phase:
+    """Collects the outcomes of steps that run concurrently."""
+
+    def __init__(self, count: int) -> None:
+        self._outcomes: list[Any] = [None] * count
+        self._missing = count
+        self.finished: asyncio.Future[list[ChangeOutcome]] = asyncio.get_running_loop().create_future()
+
+    def on_outcomes(self, outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+        for index, outcome in outcomes:
+            self._outcomes[index] = outcome
+        self._missing -= len(outcomes)
+        if not self._missing:
+            set_result_once(self.finished, self._outcomes)
+
+
+def _ignore(outcomes: object) -> None:
+    pass
