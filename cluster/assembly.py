@@ -54,6 +54,8 @@ from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.runtime.traffic import TrafficMeter
+from kvstore.cluster.snapshots.listings import SnapshotListings
+from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.snapshots.preimages import SnapshotPreimages
 from kvstore.cluster.snapshots.restore import BackupRestorer
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
@@ -216,10 +218,11 @@ class NodeComponents(ABC):
         self.coordinator = coordinator
         self.context.submit = coordinator.submit_one
         self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
+        deferred = self.displaced_writes.deferred
+        lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
+        self.snapshot_listings = SnapshotListings(self.services, lister, self._announce_expiry, deferred)
         # These entry points are bound methods instead of wrappers, which saves one call per request.
-        self.page = KeyLister(
-            self.services, coordinator.read, self._announce_expiry, self.displaced_writes.deferred
-        ).page
+        self.page = lister.page
         self.write = coordinator.write
         self.begin_write = coordinator.begin_write
         self.begin_writes = coordinator.begin_writes
@@ -254,6 +257,7 @@ class NodeComponents(ABC):
         """
         services = self.services
         self.preimages = SnapshotPreimages(services, data_directory)
+        self.marks = RangeMarks(services)
         self.snapshots = SnapshotService(services)
         self.restore_status = RestoreStatus(services)
         self.heartbeats = Heartbeats(services, self.state_loss, self.clock_monitor, self.restore_status)

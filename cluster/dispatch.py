@@ -40,7 +40,14 @@ from kvstore.cluster.protocol.messages.replication import (
     Unhealthy,
     WrongEpoch,
 )
-from kvstore.cluster.protocol.messages.snapshots import ReadSnapshot, ReadSnapshotRange, SnapshotRequest
+from kvstore.cluster.protocol.messages.snapshots import (
+    BackupRequest,
+    HoldRequest,
+    MarkRequest,
+    ReadMarkedRange,
+    ReadSnapshot,
+    ReadSnapshotRange,
+)
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 from kvstore.cluster.protocol.messages.traces import FetchSpans
 from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog
@@ -49,7 +56,7 @@ Handler = Callable[[Any, int, Respond, int], None]
 """Handles one type of request. The arguments are those of RequestDispatcher.dispatch."""
 
 _SINGLE_KEY_REQUESTS = frozenset({Forward, *get_args(ReplicaRequest)})
-_RANGE_READS = frozenset({ReadRange, ReadSnapshot, ReadSnapshotRange})
+_RANGE_READS = frozenset({ReadRange, ReadMarkedRange, ReadSnapshot, ReadSnapshotRange})
 RANGE_READ_KEYS = 50
 """When client traffic is measured, a page of a listing or a backup counts as this many keys."""
 _TOKEN_READS = DigestRead([TOKENS_KEY]), ReadRecord(TOKENS_KEY, value=True), ReadRecord(TOKENS_KEY, value=False)
@@ -84,7 +91,9 @@ class RequestDispatcher:
             (RaisePromise | Inventory, _inline(node.state_loss.source.handle)),
             (RaiseBarrier | ConfirmBarrier | Purge, _inline(node.gc_participant.handle)),
             (CompareRoots | CompareLeaves | CompareEntries | RepairPartition, _inline(node.anti_entropy.handle)),
-            (SnapshotRequest, _inline(node.preimages.handle)),
+            (BackupRequest, _inline(node.preimages.handle)),
+            (MarkRequest, _inline(node.marks.handle)),
+            (HoldRequest, _inline(node.coordinator.gate.handle)),
             (TopologyRequest, _inline(node.topology_register.handle)),
             (ProgressRequest, _inline(node.rebalancer.handle_progress_request)),
             (PrimaryHandoffRequest, self._in_task(node.primary_handoff.handle, "hand off the primary role")),

@@ -1,8 +1,8 @@
 """ClusterNode, the interface between the cluster package and the server that runs a node.
 
 This module has the node's lifecycle (load, start, topology changes, drain) and its entry points. Client requests enter
-through `read`, `write` and `page`, and requests from other nodes through `on_request`. assembly.py builds the node's
-components, and dispatch.py routes the requests from other nodes.
+through `read`, `write`, `transact` and `page`, and requests from other nodes through `on_request`. assembly.py builds
+the node's components, and dispatch.py routes the requests from other nodes.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 import structlog
+from msgspec.structs import replace
 
 from kvstore.cluster.assembly import CLOCK_CEILING, NodeComponents
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
@@ -27,6 +28,7 @@ from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPa
 from kvstore.cluster.protocol.messages.replication import PeerResult, ReadRecord, RecordReply, Unhealthy
 from kvstore.cluster.rebalancing.epoch_metadata import NEW_DIRECTORY_REASON, epoch_metadata
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 
 DRAIN_POLL_S = 0.01
 """How often a node that is shutting down checks whether its running requests have finished."""
@@ -171,6 +173,19 @@ class ClusterNode(NodeComponents):
         if request.at_least:
             return await read_at_least(self.services, self.coordinator.reader, request)
         return await self.coordinator.read(request)
+
+    async def transact(self, request: TransactionRequest) -> TransactionOutcome:
+        """Run a transaction, once no snapshot listing holds any of its keys."""
+        gate = self.coordinator.gate
+        if gate.holds:
+            request = replace(
+                request, timeout_s=await gate.wait([key for key, _ in request.operations], request.timeout_s)
+            )
+        running = gate.begin(request.operations)
+        try:
+            return await self.transactions.execute(request)
+        finally:
+            gate.finish(running, len(request.operations))
 
     async def versions(self, key: bytes, timeout_s: float) -> dict[int, PeerResult | None]:
         """Ask every replica of a key for its record without the value, and return the replies by node id.

@@ -17,14 +17,15 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import assert_never
+from typing import Any, assert_never
 
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.expiry import new_read_back
 from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, batch_of_one, report_single
+from kvstore.cluster.coordination.write_gate import RunningWrites, WriteGate
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, OnOutcomes, batch_of_one, report_single
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
@@ -72,6 +73,7 @@ class Coordinator:
         self._weak_writer = weak_writer
         self._primary = primary
         self._displaced = weak_writer.displaced
+        self.gate = WriteGate(services.context.clock)
         self.reader = KeyReader(services, self.submit_one, self._displaced.deferred)
         self.read = self.reader.read
         self._granted_fences = GrantedFences(self.read, lambda: services.topology().majority)
@@ -108,11 +110,36 @@ class Coordinator:
         Fencing tokens are not checked here. `on_outcomes` receives (index, outcome) pairs as the writes finish, each
         index exactly once. It may be called several times, and possibly before this method returns.
         """
+        gate = self.gate
+        if not gate.holds:
+            self._begin_admitted(requests, timeout_s, on_outcomes)
+            return
+        now_s = self._context.clock.monotonic_s
+        deadline_s = now_s() + timeout_s
+
+        def begin(indexes: list[int]) -> None:
+            def report(outcomes: WriteOutcomes) -> None:
+                on_outcomes([(indexes[index], outcome) for index, outcome in outcomes])
+
+            self._begin_admitted([requests[index] for index in indexes], deadline_s - now_s(), report)
+
+        free: list[int] = []
+        held: list[int] = []
+        for index, request in enumerate(requests):
+            (held if gate.delays(request.key, timeout_s) else free).append(index)
+        if held:
+            gate.call_when_released([requests[index].key for index in held], partial(begin, held))
+        if free:
+            begin(free)
+
+    def _begin_admitted(
+        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
+    ) -> None:
         context = self._context
         first = requests[0]
         now_ms = context.ballots.now_ms()
         deadline_s = context.clock.monotonic_s() + timeout_s
-        batch = ChangeBatch(_puts_of(requests, now_ms), first.needed, deadline_s, on_outcomes)
+        batch = self.track(ChangeBatch(_puts_of(requests, now_ms), first.needed, deadline_s, on_outcomes))
         batch.above = first.above
         indexes: Sequence[int] = range(len(requests))
         if self._health.flags:
@@ -121,13 +148,22 @@ class Coordinator:
             }
             indexes = [index for index in indexes if index not in rejections]
             if rejections:
-                call_safely(on_outcomes, list(rejections.items()))
+                call_safely(batch.on_outcomes, list(rejections.items()))
         if first.level is not Level.STRONG:
             self._weak_writer.submit(batch, indexes, first.level)
         elif first.is_sole_writer and all(map(self._is_writable_replica, requests)):
             self._primary.submit(batch, indexes)
         else:
             self.submit(batch, indexes)
+
+    def track(self, batch: ChangeBatch) -> ChangeBatch:
+        """Make the holds of snapshot listings wait for the batch, and return it."""
+        batch.on_outcomes = partial(self._report, self.gate.begin(batch.changes), batch.on_outcomes)
+        return batch
+
+    def _report(self, running: RunningWrites, on_outcomes: OnOutcomes, outcomes: Sequence[tuple[int, Any]]) -> None:
+        self.gate.finish(running, len(outcomes))
+        on_outcomes(outcomes)
 
     def _is_writable_replica(self, request: WriteRequest) -> bool:
         return self._own_id in self._context.peer_health.writable(self._topology().replicas_of(request.key))
@@ -150,7 +186,7 @@ class Coordinator:
 
     def submit_one(self, key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
         """Send one write to the primary of its key. `on_outcome` is called exactly once, by the deadline."""
-        self.submit(batch_of_one(key, change, needed, deadline_s, on_outcome))
+        self.submit(self.track(batch_of_one(key, change, needed, deadline_s, on_outcome)))
 
     def submit(self, batch: ChangeBatch, indexes: Sequence[int] = (0,), rejected_by: tuple[int, ...] = ()) -> None:
         """Send the batch's writes at `indexes` to the primaries of their keys, skipping the nodes in `rejected_by`."""
@@ -218,6 +254,7 @@ class Coordinator:
         rejection = await self.check_fence(fence, request.key, request.timeout_s)
         if rejection is not None:
             return rejection
+        await self.gate.wait([request.key], deadline_s - self._context.clock.monotonic_s())
         change = new_read_back(self._context, fence)
         finished: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
         self.submit_one(request.key, change, request.needed, deadline_s, partial(tasks.set_result_once, finished))

@@ -29,6 +29,7 @@ from enum import IntEnum
 import msgspec
 
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.record import NonNegativeInt64, Record
 from kvstore.storage.request_log import RequestId
@@ -146,6 +147,8 @@ class ListRequest(msgspec.Struct, frozen=True, gc=False):
     reverse: bool = False
     delimiter: bytes = b""
     """Keys that contain this text after the prefix are listed only as their common prefix, up to and including it."""
+    snapshot: ListingSnapshot | None = None
+    """The snapshot to read the page from. The outcome is ReplicasUnavailable if the snapshot cannot decide a key."""
 
 
 class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -268,6 +271,8 @@ class ListOk(msgspec.Struct, frozen=True, gc=False):
     replicas: tuple[str, ...]
     count: int = 0
     """The number of keys on the page. It is also set if the keys were only counted."""
+    snapshot_id: str | None = None
+    """The id of the snapshot from which the next page must be read, if the listing shows one moment."""
 
 
 WriteOutcome = WriteOk | Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown

@@ -5,7 +5,7 @@ The cache is always at least as new as the disk: a state stays cached until the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import repeat
@@ -56,8 +56,10 @@ class KeyStates:
         self._is_eviction_paused = False
         self.on_accepted: OnAccepted = lambda *_: None
         """Is called with the writes that this replica accepts, except for records that recovery restores."""
-        self.preimage_hooks: list[Callable[[bytes, Record | None], None]] = []
-        """One callback for each open snapshot. It receives each key that changes, and the key's previous record."""
+        self.preimage_hooks: list[Callable[[Sequence[tuple[bytes, Record | None, Record | None]]], None]] = []
+        """The callbacks of open snapshots. They receive the keys that change, as (key, old record, new record)."""
+        self.before_purge: Callable[[Mapping[bytes, int]], Awaitable[None]] | None = None
+        """Is awaited with the keys and ballots of the rows that a purge is about to delete."""
 
     def subscribe_accepted(self, on_accepted: OnAccepted) -> None:
         """Register the one callback that receives every record that this replica accepts."""
@@ -77,8 +79,8 @@ class KeyStates:
         ticket = self.commits.put(key, state)
         digest = None if entry is None else entry.digest
         if state.record is not before:
-            for save_preimage in self.preimage_hooks:
-                save_preimage(key, before)
+            for save_preimages in self.preimage_hooks:
+                save_preimages(((key, before, state.record),))
             if entry is not None and state.record is not None:
                 self.on_accepted(((key, before, state.record),), ticket)
             old_digest = digest if digest is not None else digest_of_record(key, before)
@@ -102,7 +104,7 @@ class KeyStates:
         The caller has already set the new state and the number of the next commit in each cache entry, which protects
         the entry from eviction. Afterwards the cache is shrunk to its memory limit, even if nothing has changed.
         """
-        if len(changed) < BULK_KEYS_MIN or self.preimage_hooks:
+        if len(changed) < BULK_KEYS_MIN:
             for change in changed:
                 self.write(*change)
             self.shrink()
@@ -128,6 +130,8 @@ class KeyStates:
                     self.purging[partition].add(key)
         ticket = self.commits.put_all(states, self.trees.replace_digests(digests))
         if accepted:
+            for save_preimages in self.preimage_hooks:
+                save_preimages(accepted)
             self.on_accepted(accepted, ticket)
         self.cache.update_sizes(entries)
         self.shrink()

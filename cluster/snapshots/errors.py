@@ -7,3 +7,15 @@ class SnapshotError(Exception):
 
 class TooFewReplicas(SnapshotError):
     """Too few members replied to a snapshot or restore request. A retry may succeed once they are back."""
+
+
+class SnapshotGone(SnapshotError):
+    """Too many members have lost the snapshot, so a new snapshot must be taken."""
+
+
+class ListingTooLarge(SnapshotError):
+    """So much of a range has changed during a snapshot listing that the replicas have dropped its old records."""
+
+
+class OlderMembers(SnapshotError):
+    """Some members run a release without snapshot listings. The message has their names."""

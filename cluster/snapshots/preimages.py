@@ -7,6 +7,7 @@ change. A page of the snapshot is a scan of the current data, with each changed 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from tempfile import SpooledTemporaryFile
 
@@ -16,6 +17,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Scan, ScanReply, Unhealthy
 from kvstore.cluster.protocol.messages.snapshots import (
+    BackupRequest,
     DropSnapshot,
     PauseCommits,
     ReadSnapshot,
@@ -24,7 +26,6 @@ from kvstore.cluster.protocol.messages.snapshots import (
     ResumeCommits,
     SnapshotAck,
     SnapshotRangeReply,
-    SnapshotRequest,
 )
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError
@@ -53,6 +54,14 @@ Peers, including older releases, compare the text, so it must not change.
 _decode = msgpack.Decoder(Record).decode
 
 
+def generation_of(services: NodeServices) -> object:
+    """Return a value that changes whenever rebalancing or recovery may have changed rows.
+
+    Those changes do not save the old records for open snapshots, so they invalidate the snapshots.
+    """
+    return services.topology().epoch, services.replica.restorer.changes
+
+
 class PreimageStore:
     """Stores, for one snapshot, the original record of each key that has changed since the snapshot was taken."""
 
@@ -60,7 +69,7 @@ class PreimageStore:
         self.generation = generation
         """A marker of the replica's state when the snapshot was taken, or None if the snapshot is invalid.
 
-        The snapshot stays valid only while SnapshotPreimages._generation() returns this same value.
+        The snapshot stays valid only while generation_of() returns this same value.
         """
         self.used_s = now_s
         """When the snapshot was created or last used."""
@@ -72,10 +81,13 @@ class PreimageStore:
         """For each key changed since the snapshot, the (offset, size) of its saved record, or None if it had none."""
         self._end = 0
 
-    def save(self, key: bytes, before: Record | None) -> None:
-        """Save the record that a key had before a change, unless the key has already changed since the snapshot."""
-        if key in self._locations:
-            return
+    def save(self, changes: Iterable[tuple[bytes, Record | None, object]]) -> None:
+        """Save the record that each key had before a change, unless the key has already changed since the snapshot."""
+        for key, before, _ in changes:
+            if key not in self._locations:
+                self._save(key, before)
+
+    def _save(self, key: bytes, before: Record | None) -> None:
         self._locations[key] = None
         if before is not None:
             try:
@@ -153,7 +165,7 @@ class SnapshotPreimages:
         """
         return NONE if self._stores else None
 
-    def handle(self, request: SnapshotRequest, respond: Respond, token: int) -> None:
+    def handle(self, request: BackupRequest, respond: Respond, token: int) -> None:
         """Handle a snapshot request from a peer or from this node, and send the reply with `respond(token, reply)`."""
         name = request.snapshot
         store = self._stores.get(name)
@@ -184,7 +196,7 @@ class SnapshotPreimages:
             return
         if len(self._stores) == SNAPSHOTS_MAX:
             self._drop(min(self._stores, key=lambda other: self._stores[other].used_s))
-        store = PreimageStore(self._data_directory, self._generation(), self._now_s())
+        store = PreimageStore(self._data_directory, generation_of(self._services), self._now_s())
         self._stores[name] = store
         self._services.tasks.spawn(self._hold_snapshot(name, store, respond, token), "keep a snapshot")
 
@@ -250,7 +262,7 @@ class SnapshotPreimages:
         current = await self._services.replica.scan(
             Scan(b"", request.after, min(request.limit or PAGE_KEYS, PAGE_KEYS), values=True), store.commit_sequence
         )
-        if store.generation != self._generation():
+        if store.generation != generation_of(self._services):
             return SNAPSHOT_GONE
         return store.page_of(current) if isinstance(current, ScanReply) else current
 
@@ -268,17 +280,10 @@ class SnapshotPreimages:
                 if isinstance(state, CorruptState) or state.record is None:
                     return SnapshotRangeReply(None, {})
                 records[key] = state.record
-            if store.generation != self._generation():
+            if store.generation != generation_of(self._services):
                 return SNAPSHOT_GONE
             if has_ballots or not store.has_changes:
                 return store.block_of(current.block, records, query)
-
-    def _generation(self) -> object:
-        """Return a value that changes whenever rebalancing or recovery may have changed rows.
-
-        Those changes do not save the old records for open snapshots, so they invalidate the snapshots.
-        """
-        return self._services.topology().epoch, self._services.replica.restorer.changes
 
     def _drop(self, name: str) -> None:
         if (store := self._stores.pop(name, None)) is not None:

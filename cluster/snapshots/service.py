@@ -27,6 +27,7 @@ from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages.replication import PeerResult, Unhealthy
 from kvstore.cluster.protocol.messages.snapshots import (
+    BackupRequest,
     DropSnapshot,
     PauseCommits,
     ReadSnapshot,
@@ -34,11 +35,10 @@ from kvstore.cluster.protocol.messages.snapshots import (
     ReadSnapshotReply,
     ResumeCommits,
     SnapshotRangeReply,
-    SnapshotRequest,
 )
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL, SNAPSHOT_PROTOCOL
-from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
+from kvstore.cluster.snapshots.errors import SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, SNAPSHOT_GONE
 from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeQuery, key_of
@@ -69,10 +69,6 @@ class SnapshotEntries(Struct, frozen=True):
     """The last key that the page covers, or None if this is the final page."""
     absent: tuple[str, ...]
     """The names of the members that did not contribute to the page."""
-
-
-class SnapshotGone(SnapshotError):
-    """Too many members have lost the snapshot, so a new snapshot must be taken."""
 
 
 class SnapshotService:
@@ -177,7 +173,7 @@ class SnapshotService:
             self._context.transport.send(node_id, request, lambda *_: None)
 
     async def _request_from_quorum(
-        self, topology: Topology, node_ids: Collection[int], request: SnapshotRequest
+        self, topology: Topology, node_ids: Collection[int], request: BackupRequest
     ) -> dict[int, Any]:
         """Send a request to the given nodes, and return the successful replies by node id.
 

@@ -1,4 +1,4 @@
-"""Lists or counts the keys of a range, one page at a time. A page is not a snapshot.
+"""Lists or counts the keys of a range, one page at a time. A page shows one moment only if it is read from a snapshot.
 
 A page is built from the blocks that range_reader.py returns. At the strong level, a key on whose ballot a majority
 agrees is listed as a strong read would return it. At the weak and eventual levels, the newest record is listed.
@@ -27,6 +27,7 @@ from kvstore.cluster.coordination.reading.range_reader import RangeReader
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
+from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.requests import (
     ListOk,
     ListOutcome,
@@ -137,6 +138,10 @@ class KeyLister:
 
         If the block has too many undecided keys to read each of them, it is first requested again with another query.
         """
+        if (snapshot := read.request.snapshot) is not None:
+            needed = read.request.needed
+            block = await self.snapshot_block(snapshot, read.page.next_query(), needed, read.deadline_s)
+            return ReplicasUnavailable(needed, 0, ()) if isinstance(block, MergedBlock) and block.undecided else block
         may_skip_expired = True
         while True:
             query = self._next_query(read)
@@ -161,6 +166,24 @@ class KeyLister:
                 _leave_undecided(block, query.keys, deferred)
                 failure = await self._decide(block, query.keys, read.request, read.deadline_s)
                 return block if failure is None else failure
+
+    async def snapshot_block(
+        self, snapshot: ListingSnapshot, query: RangeQuery, needed: int, deadline_s: float
+    ) -> MergedBlock | Failure:
+        """Read a block from a snapshot. Its undecided keys stay so, because a read would show a later moment."""
+        topology = self._topology()
+        needed = adjusted_quorum_size(Level.STRONG, topology.n, needed)
+        dead_until_ms = snapshot.expiry_ms if snapshot.skips_expired else 0
+        query = replace(query, dead_until_ms=dead_until_ms, live_after_ms=snapshot.expiry_ms)
+        return await self._ranges.read(topology, query, needed, deadline_s, is_strong=True, snapshot=snapshot)
+
+    async def settle(self, sizes: Mapping[bytes, int], request: ListRequest, deadline_s: float) -> Failure | None:
+        """Read keys so that a majority agrees on them, and none is locked, expired or deferred. Return any failure."""
+        for chunk in in_chunks(sorted(sizes), sizes, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
+            for outcome in await asyncio.gather(*(self._read_one(key, request, deadline_s) for key in chunk)):
+                if not isinstance(outcome, ReadOk):
+                    return outcome
+        return None
 
     def _next_query(self, read: _PageRead) -> RangeQuery:
         live_after_ms = max(self._live_after_ms(read.is_strong), read.dead_until_ms)

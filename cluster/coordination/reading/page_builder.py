@@ -22,6 +22,13 @@ COUNTED_ROWS = 1_000
 """The number of live keys in a block of a count that has to fetch rows."""
 
 
+def range_of(request: ListRequest) -> KeyRange:
+    """Return the keys that lie under the request's prefix and within its bounds."""
+    end = end_of_prefix(request.prefix) or END_OF_KEYS
+    keys = KeyRange(request.prefix or AFTER_INTERNAL_KEYS, end, request.reverse)
+    return keys.within(request.start, request.end or END_OF_KEYS)
+
+
 class PageBuilder:
     """Builds the page for one ListRequest. It does no I/O: the caller reads the block for each next_query()."""
 
@@ -35,9 +42,7 @@ class PageBuilder:
         self.wants_rows = request.limit > 0
         self._bytes_left = SCAN_VALUE_BYTES_MAX if request.values else 0
         self._block_rows = BLOCK_ROWS_MIN if request.delimiter else request.limit or COUNTED_ROWS
-        end = end_of_prefix(request.prefix) or END_OF_KEYS
-        self._keys = KeyRange(request.prefix or AFTER_INTERNAL_KEYS, end, request.reverse)
-        self._keys = self._keys.within(request.start, request.end or END_OF_KEYS)
+        self._keys = range_of(request)
         if request.after:
             self._continue_after(request.after, is_subtree=self._subtree_of(request.after) == request.after)
 

@@ -27,10 +27,12 @@ from kvstore.cluster.coordination.reading.range_comparison import (
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult, ScanReply
-from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
+from kvstore.cluster.protocol.messages.snapshots import MarkRefusal, MarkRefused, ReadMarkedRange
+from kvstore.cluster.protocol.versions import LISTING_SNAPSHOT_PROTOCOL, RANGE_PROTOCOL
 from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery
 
@@ -90,6 +92,14 @@ async def read_aligned(ask: Ask, quorums: Quorums, query: RangeQuery) -> tuple[B
     return None
 
 
+def _note_refusals(snapshot: ListingSnapshot | None, replies: Mapping[int, PeerResult]) -> None:
+    """Remove the nodes that no longer have the snapshot from its replicas."""
+    for node_id, reply in replies.items():
+        if snapshot is not None and isinstance(reply, MarkRefused):
+            snapshot.node_ids = [other for other in snapshot.node_ids if other != node_id]
+            snapshot.is_too_large |= reply.reason is MarkRefusal.TOO_LARGE
+
+
 class RangeReader:
     """Reads blocks of key ranges for the requests that this node coordinates."""
 
@@ -106,10 +116,17 @@ class RangeReader:
         self._epoch = 0
 
     async def read(
-        self, topology: Topology, query: RangeQuery, needed: int, deadline_s: float, *, is_strong: bool
+        self,
+        topology: Topology,
+        query: RangeQuery,
+        needed: int,
+        deadline_s: float,
+        *,
+        is_strong: bool,
+        snapshot: ListingSnapshot | None = None,
     ) -> MergedBlock | ReplicasUnavailable | TimedOut:
         """Return the first part of the query's range, as `needed` replicas of each partition report it."""
-        alive = self._context.peer_health.readable(topology.by_node_id)
+        alive = self._readable(topology, snapshot)
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
             own = None if is_strong else await self._read_unverified(topology, query, needed)
             return own or ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
@@ -119,9 +136,12 @@ class RangeReader:
         capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
         needs_all = is_strong and query.dead_until_ms > 0
         if (quorums := self._choose(topology, capable, needed, needs_all)) is not None:
-            merged = await self._read_by_digest(topology, query, quorums, deadline_s)
+            ask = partial(self._ask_for_blocks, topology, snapshot, deadline_s)
+            merged = await self._read_by_digest(ask, query, quorums)
+            if merged is None and snapshot is not None and len(self._readable(topology, snapshot)) < len(alive):
+                return await self.read(topology, query, needed, deadline_s, is_strong=is_strong, snapshot=snapshot)
             if merged is None and (others := self._choose(topology, capable, needed, needs_all)) not in (None, quorums):
-                merged = await self._read_by_digest(topology, query, others or quorums, deadline_s)  # A node was slow.
+                merged = await self._read_by_digest(ask, query, others or quorums)  # A node was slow.
             if merged is not None:
                 return merged
         elif query.keys.reverse:
@@ -129,13 +149,32 @@ class RangeReader:
         limit = query.limit or COMPARED_ROWS
         query = replace(query, limit=limit, scan_max=COMPARED_ROWS, wants_rows=True, wants_ballots=True)
         query = replace(query, watermarks=self._watermarks)
-        blocks = await self._read_all(topology, query, capable if query.keys.reverse else alive, needed, deadline_s)
+        asked = capable if query.keys.reverse else alive
+        blocks = await self._read_all(topology, snapshot, query, asked, needed, deadline_s)
         if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
             return failure(needed, fewest_votes, topology.names(sorted(blocks)))
         merged, outvoted = merge_by_key(blocks, topology, query, is_strong=is_strong)
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
+
+    def _readable(self, topology: Topology, snapshot: ListingSnapshot | None) -> list[int]:
+        peer_health = self._context.peer_health
+        alive = peer_health.readable(topology.by_node_id)
+        if snapshot is None:
+            return alive
+        marked = snapshot.node_ids if snapshot.epoch == topology.epoch else ()
+        return [
+            node for node in alive if node in marked and peer_health.supports_protocol(node, LISTING_SNAPSHOT_PROTOCOL)
+        ]
+
+    def _request(
+        self, topology: Topology, snapshot: ListingSnapshot | None, node_id: int, query: RangeQuery
+    ) -> PeerRequest:
+        if snapshot is not None:
+            return ReadMarkedRange(snapshot.name, query)
+        request = ReadRange(query) if self._reads_ranges(node_id) else legacy_scans.as_scan(query)
+        return self._context.for_epoch(topology.epoch, request)
 
     async def _read_unverified(self, topology: Topology, query: RangeQuery, needed: int) -> MergedBlock | None:
         """Return this node's own block if it serves weak requests before it is verified, and has all the keys."""
@@ -180,11 +219,8 @@ class RangeReader:
     def _is_avoided(self, node_id: int) -> bool:
         return node_id in self._avoided_until_s and self._now_s() < self._avoided_until_s[node_id]
 
-    async def _read_by_digest(
-        self, topology: Topology, query: RangeQuery, quorums: Quorums, deadline_s: float
-    ) -> MergedBlock | None:
+    async def _read_by_digest(self, ask: Ask, query: RangeQuery, quorums: Quorums) -> MergedBlock | None:
         """Return the block if the digests of the quorums agree, or None if the keys must be compared one by one."""
-        ask = partial(self._ask_for_blocks, topology, deadline_s)
         if (period := self._context.ballots.now_ms() // WATERMARKS_PERIOD_MS) != self._watermarks_period:
             self._watermarks_period = period
             self._digest_watermarks = self._watermarks
@@ -203,16 +239,17 @@ class RangeReader:
         return None
 
     async def _ask_for_blocks(
-        self, topology: Topology, deadline_s: float, queries: Mapping[int, RangeQuery]
+        self, topology: Topology, snapshot: ListingSnapshot | None, deadline_s: float, queries: Mapping[int, RangeQuery]
     ) -> Blocks | None:
         """Send each node its query, and return the blocks, or None unless every node has replied in time."""
-        requests = {node: self._context.for_epoch(topology.epoch, ReadRange(one)) for node, one in queries.items()}
+        requests = {node: self._request(topology, snapshot, node, one) for node, one in queries.items()}
         timeout_s = (deadline_s - self._now_s()) / 2
         replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=bool, stragglers_s=DIGEST_STRAGGLERS_S
         )
         self._avoid(node_id for node_id, reply in replies.items() if isinstance(reply, NoReply))
         self._learn_watermarks(topology, replies)
+        _note_refusals(snapshot, replies)
         blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
         return blocks if len(blocks) == len(queries) else None
 
@@ -235,7 +272,13 @@ class RangeReader:
         return replace(query, scan_max=scanned - 2 * COMPARED_ROWS if is_first_length else scanned // 4)
 
     async def _read_all(
-        self, topology: Topology, query: RangeQuery, node_ids: list[int], needed: int, deadline_s: float
+        self,
+        topology: Topology,
+        snapshot: ListingSnapshot | None,
+        query: RangeQuery,
+        node_ids: list[int],
+        needed: int,
+        deadline_s: float,
     ) -> Blocks:
         """Ask all given nodes for a block. Slow nodes are awaited only while the other replies lack a quorum."""
 
@@ -243,16 +286,12 @@ class RangeReader:
             replied = (node_id for node_id, reply in replies.items() if isinstance(reply, RangeReply | ScanReply))
             return votes_below_quorum(topology, replied, needed) is None
 
-        requests: dict[int, PeerRequest] = {
-            node_id: self._context.for_epoch(
-                topology.epoch, ReadRange(query) if self._reads_ranges(node_id) else legacy_scans.as_scan(query)
-            )
-            for node_id in node_ids
-        }
+        requests = {node_id: self._request(topology, snapshot, node_id, query) for node_id in node_ids}
         timeout_s = deadline_s - self._now_s()
         replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=SLOW_REPLICA_S
         )
+        _note_refusals(snapshot, replies)
         return {
             node_id: reply.block if isinstance(reply, RangeReply) else legacy_scans.as_block(reply, query)
             for node_id, reply in replies.items()

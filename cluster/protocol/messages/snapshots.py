@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import ClassVar
 
 from msgspec import Struct
 
-from kvstore.storage.ranges import RangeBlock, RangeQuery
+from kvstore.cluster.protocol.messages.ranges import RangeReply
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record
 
 
@@ -81,5 +83,83 @@ class DropSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=73):
     """True if a complete backup was made from the snapshot."""
 
 
-SnapshotRequest = PauseCommits | ResumeCommits | ReadSnapshot | ReadSnapshotRange | DropSnapshot
-SnapshotReply = SnapshotAck | ReadSnapshotReply | SnapshotRangeReply
+# -- snapshot listings, which need LISTING_SNAPSHOT_PROTOCOL -----------------------------------------------------------
+
+
+class MarkRefusal(IntEnum):
+    GONE = 0
+    """The replica does not have the snapshot, or the range changed between the mark and the seal."""
+    TOO_MANY = 1
+    """Too many snapshot listings are open."""
+    TOO_LARGE = 2
+    """The records that have been overwritten since the mark have exceeded their memory limit."""
+
+
+class MarkRefused(Struct, frozen=True, array_like=True, gc=False, tag=112):
+    """Reports that a replica takes no part in a snapshot listing."""
+
+    reason: MarkRefusal
+
+
+class HoldReply(Struct, frozen=True, array_like=True, gc=False, tag=113):
+    """The reply to HoldWrites and ReleaseWrites."""
+
+    is_drained: bool
+    """True if no write to the held range is running on the member."""
+
+
+class MarkRange(Struct, frozen=True, array_like=True, gc=False, tag=112):
+    """Asks a replica to preserve the current records of some key ranges."""
+
+    reply_type: ClassVar[type] = SnapshotAck
+    snapshot: str
+    epoch: int
+    ranges: list[KeyRange]
+
+
+class SealRange(Struct, frozen=True, array_like=True, gc=False, tag=113):
+    """Asks a replica to confirm that no marked key has changed so far. Later changes do not affect the snapshot."""
+
+    reply_type: ClassVar[type] = SnapshotAck
+    snapshot: str
+    expiry_ms: int
+    """The time by which the listing judges TTLs. The replica refuses reads with another `live_after_ms`."""
+
+
+class ReadMarkedRange(Struct, frozen=True, array_like=True, gc=False, tag=114):
+    """Asks a replica for a block as it was at the mark. It acts as the seal if it overtakes SealRange."""
+
+    reply_type: ClassVar[type] = RangeReply
+    snapshot: str
+    query: RangeQuery
+
+
+class DropMark(Struct, frozen=True, array_like=True, gc=False, tag=115):
+    """Tells a replica to free the snapshot of a listing."""
+
+    reply_type: ClassVar[type] = SnapshotAck
+    snapshot: str
+
+
+class HoldWrites(Struct, frozen=True, array_like=True, gc=False, tag=116):
+    """Asks a member to delay new client writes to some key ranges, and to reply once the running ones have finished."""
+
+    reply_type: ClassVar[type] = HoldReply
+    hold: str
+    ranges: list[KeyRange]
+    length_ms: int
+    """The time after which the hold expires if no ReleaseWrites arrives."""
+
+
+class ReleaseWrites(Struct, frozen=True, array_like=True, gc=False, tag=117):
+    """Tells a member to end a hold."""
+
+    reply_type: ClassVar[type] = HoldReply
+    hold: str
+
+
+MarkRequest = MarkRange | SealRange | ReadMarkedRange | DropMark
+HoldRequest = HoldWrites | ReleaseWrites
+BackupRequest = PauseCommits | ResumeCommits | ReadSnapshot | ReadSnapshotRange | DropSnapshot
+SnapshotRequest = BackupRequest | MarkRequest | HoldRequest
+SnapshotReply = SnapshotAck | ReadSnapshotReply | SnapshotRangeReply | MarkRefused | HoldReply

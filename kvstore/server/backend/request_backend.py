@@ -24,6 +24,7 @@ from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.cluster.snapshots.errors import TooFewReplicas
+from kvstore.cluster.snapshots.listings import SnapshotListings
 from kvstore.cluster.snapshots.restore import BackupRestorer
 from kvstore.cluster.snapshots.service import SnapshotService
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
@@ -77,6 +78,11 @@ class NodeBackend:
         return self._serving_cluster().snapshots
 
     @property
+    def snapshot_listings(self) -> SnapshotListings:
+        """The service for listings of one moment. Raises TooFewReplicas if this node is not a serving member."""
+        return self._serving_cluster().snapshot_listings
+
+    @property
     def restoring(self) -> BackupRestorer:
         """The service that restores backups. Raises TooFewReplicas if this node is not a serving member."""
         return self._serving_cluster().restorer
@@ -127,7 +133,7 @@ class NodeBackend:
     async def transact(self, request: TransactionRequest) -> TransactionOutcome:
         if not self._state.is_serving:
             return self._unavailable(request.needed)
-        return await self._cluster.transactions.execute(request)
+        return await self._cluster.transact(request)
 
     def known_size(self, key: bytes) -> int | None:
         """Return the size of a key's value if this node knows it without a lookup, or None."""

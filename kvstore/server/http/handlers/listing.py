@@ -1,11 +1,14 @@
 """Handles GET /v1/kv and GET /v1/count, which list or count keys one page at a time.
 
 A page ends at its limit, or when half of the request's timeout has passed. Its `next` field says where to continue.
+With `snapshot`, all pages show the same moment.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -14,12 +17,18 @@ from kvstore.api.error_mapping import expires_in_s
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.list_pages import LARGE_PAGE_FACTOR, LARGE_PAGES, PACKED_PAGE_TYPE, PackedPage
 from kvstore.api.paths import value_fields
+from kvstore.cluster.coordination.reading.page_builder import range_of
+from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.requests import (
     ListOk,
+    ListOutcome,
     ListRequest,
+    ReplicasUnavailable,
     TimedOut,
 )
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
+from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, SnapshotGone, TooFewReplicas
+from kvstore.cluster.snapshots.marks import SAVED_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
@@ -28,6 +37,7 @@ from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import key_problem
+from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import batch_receipt, format_receipt
 from kvstore.server.http.responses.response import NOSNIFF, Response, json_response
 from kvstore.storage.ballot import version_text
@@ -51,20 +61,35 @@ async def list_keys(context: RequestContext) -> Response:
     now_ms = context.service.wall_ms()
     cursor = None if page.next_after is None else page.next_after.decode()
     if is_packed:
-        return Response(200, _PACKED_HEADERS + headers, msgpack.encode(PackedPage(page.entries, cursor, now_ms)))
+        packed = PackedPage(page.entries, cursor, now_ms, page.snapshot_id)
+        return Response(200, _PACKED_HEADERS + headers, msgpack.encode(packed))
     items = {"keys": [_list_item(row, now_ms) for row in page.entries]}
-    return json_response(items if cursor is None else {**items, "next": cursor}, headers=headers)
+    return json_response({**items, **_continuation(page)}, headers=headers)
 
 
 async def count_keys(context: RequestContext) -> Response:
     """Respond with the number of keys that start with the requested prefix."""
     params = context.params
-    page = await _paced_page(context, params.limit)
+    page = _release(context) if params.release else await _paced_page(context, params.limit)
     if not params.limit:  # A long count does not show that the node is overloaded.
         context.exclude_from_latency()
-    continuation = {} if page.next_after is None else {"next": page.next_after.decode()}
     receipt = batch_receipt(context.service.view, params.level)
-    return json_response({"count": page.count, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
+    return json_response({"count": page.count, **_continuation(page)}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+def _continuation(page: ListOk) -> dict[str, str]:
+    """Return the JSON fields with which the client requests the next page."""
+    if page.next_after is None:
+        return {}
+    return {"next": page.next_after.decode()} | ({"snapshot": page.snapshot_id} if page.snapshot_id else {})
+
+
+def _release(context: RequestContext) -> ListOk:
+    """Free the snapshot of a listing that the client abandons, and return an empty page."""
+    with suppress(TooFewReplicas):
+        if snapshot := ListingSnapshot.from_id(context.params.snapshot):
+            context.service.backend.snapshot_listings.drop(snapshot)
+    return ListOk([], None, 0, ())
 
 
 def _packed_page_limit(context: RequestContext) -> int:
@@ -101,20 +126,66 @@ async def readable_page(context: RequestContext, after: bytes, limit: int, verb:
     prefix = params.prefix.encode()
     request = ListRequest(prefix, after or None, limit, params.values, params.level, params.reads_needed, timeout_s)
     request = replace(request, reverse=params.reverse, delimiter=params.delimiter.encode())
+    ranges = _readable_ranges(context, after)
+    if params.snapshot:
+        outcome = await _snapshot_page(context, request, ranges)
+    else:
+        outcome = await _joined_page(context, request, ranges, None, timeout_s)
+    if not isinstance(outcome, ListOk):
+        raise key_problem(service.view, request, outcome, verb)
+    return outcome
+
+
+async def _snapshot_page(context: RequestContext, request: ListRequest, ranges: list[KeyRange]) -> ListOutcome:
+    """Return the first or a later page of a listing of one moment. Raises Problem if the snapshot is unusable."""
+    read_page = partial(_joined_page, context, request, ranges)
+    try:
+        listings = context.service.backend.snapshot_listings
+        if snapshot := ListingSnapshot.from_id(context.params.snapshot):
+            return await listings.next_page(snapshot, request.timeout_s, read_page)
+        context.exclude_from_latency()  # Waiting for a hold does not show that the node is overloaded.
+        listed = [range_of(request).within(keys.start, keys.end) for keys in ranges]
+        return await listings.first_page(request, listed, read_page)
+    except TooFewReplicas as error:
+        return ReplicasUnavailable(request.needed, 0, (), str(error))
+    except SnapshotGone as error:
+        detail = f"Snapshot gone: {error}. Discard the pages that you have, and start again with snapshot=true."
+        raise Problem("snapshot-gone", detail) from None
+    except ListingTooLarge:
+        detail = (
+            f"Too large: more than {SAVED_BYTES_MAX >> 20} MiB of the range changed while it was listed. "
+            "List a smaller range, or leave out `snapshot`."
+        )
+        raise Problem("too-large", detail, limit=SAVED_BYTES_MAX) from None
+    except OlderMembers as names:
+        detail = f"Not supported yet: an older release is running on {names}. Upgrade all nodes first."
+        raise Problem("not-yet-supported", detail) from None
+
+
+async def _joined_page(
+    context: RequestContext,
+    request: ListRequest,
+    ranges: list[KeyRange],
+    snapshot: ListingSnapshot | None,
+    timeout_s: float,
+) -> ListOutcome:
+    """Fill one page from the given parts of the request's range."""
+    request = replace(request, snapshot=snapshot, timeout_s=timeout_s)
+    limit = request.limit
     page = ListOk([], None, 0, ())
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + timeout_s
-    for keys in _readable_ranges(context, after):
+    for keys in ranges:
         if rows := page.entries:
-            if len(rows) == limit or (params.values and sum(map(size_of, rows)) >= JOINED_VALUE_BYTES_MAX):
+            if len(rows) == limit or (request.values and sum(map(size_of, rows)) >= JOINED_VALUE_BYTES_MAX):
                 return replace(page, next_after=rows[-1].key)
             # Two permitted ranges can lie in the same subtree, which is listed only once.
             request = replace(request, after=rows[-1].key, limit=limit - len(rows))
-        outcome = await service.backend.list(replace(request, start=keys.start, end=keys.end))
+        outcome = await context.service.backend.list(replace(request, start=keys.start, end=keys.end))
         if isinstance(outcome, TimedOut) and rows:
             return replace(page, next_after=rows[-1].key)
         if not isinstance(outcome, ListOk):
-            raise key_problem(service.view, request, outcome, verb)
+            return outcome
         page = replace(outcome, entries=rows + outcome.entries, count=page.count + outcome.count)
         if page.next_after is not None:
             break

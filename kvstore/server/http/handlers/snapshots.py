@@ -17,9 +17,9 @@ from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS, KEY_BYTES_MAX, REGIS
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
-from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
+from kvstore.cluster.snapshots.errors import SnapshotError, SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.restore import LOCK_PREFIX, STEP_TIMEOUT_S, VOTE_PREFIX
-from kvstore.cluster.snapshots.service import PAGE_KEYS, SnapshotGone
+from kvstore.cluster.snapshots.service import PAGE_KEYS
 from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS

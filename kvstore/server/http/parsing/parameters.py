@@ -22,6 +22,7 @@ from kvstore.api.operations import ATOMIC, NEVER, OperationSpec
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.errors import BadRequest
 from kvstore.server.http.parsing.key_path import percent_decode
 from kvstore.storage.ballot import parse_version
@@ -56,6 +57,7 @@ TIMEOUT_S_MAX = 60.0
 """The longest timeout of a request. A client that needs longer should retry, as a waiting request holds a connection.
 """
 LIST_LIMIT = 100
+NEW_SNAPSHOT = "true"
 CACHED_QUERIES_MAX = 1_024
 """How many parsed queries each route caches. A few distinct queries make up nearly all traffic."""
 
@@ -97,6 +99,9 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     all: bool = False
     saved: bool = False
     heartbeat: bool = False
+    snapshot: str = ""
+    """NEW_SNAPSHOT to start a listing of one moment, the id of its snapshot to continue it, or else empty."""
+    release: bool = False
 
     def at_strong_level(self, majority: int) -> QueryParams:
         """Return a copy of the parameters with the strong consistency level and quorums of at least a majority."""
@@ -176,7 +181,11 @@ class QueryParser:
             for name, text in fields.items()
         }
         values["integers"] = tuple((name, values.pop(name)) for name in self._integers if name in values)
-        level = values.pop("consistency", self._default_level)
+        level = values.pop("consistency", Level.STRONG if values.get("snapshot") else self._default_level)
+        if values.get("snapshot") and level is not Level.STRONG:
+            raise invalid_parameter("snapshot", "a snapshot needs the strong level; leave out `consistency`")
+        if values.get("release") and values.get("snapshot", "") in ("", NEW_SNAPSHOT):
+            raise invalid_parameter("release", "give the id of the snapshot to release in `snapshot`")
         reads, writes = (validation.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
         return QueryParams(level, reads, writes, **self._defaults | renamed)
@@ -195,12 +204,14 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "delete": QueryParser("a delete", (*write, "at-least"), level),
         **{spec.name: _atomic_parser(spec, write) for spec in ATOMIC},
         "txn": QueryParser("a transaction", write, Level.STRONG),
-        "count": QueryParser("a count", (*page, "consistency", "r", "timeout"), level, limit=0),
+        "count": QueryParser("a count", (*page, "snapshot", "release", "consistency", "r", "timeout"), level, limit=0),
         "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
         "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "timeout"), level),
         "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
         "listing": QueryParser(
-            "a listing", (*page, "start", "end", "reverse", "delimiter", "values", "consistency", "r", "timeout"), level
+            "a listing",
+            (*page, "start", "end", "reverse", "delimiter", "values", "snapshot", "consistency", "r", "timeout"),
+            level,
         ),
         "placement": QueryParser("a placement lookup", ("key", "versions", "timeout"), level, required="key"),
         "replicas": QueryParser("a comparison of replicas", (*page, "different", "timeout"), level),
@@ -286,6 +297,14 @@ def _idempotency(text: str) -> str:
     raise invalid_parameter("idempotency", f"{text!a:.40} is not one of required, auto, logged")
 
 
+def _snapshot(text: str) -> str:
+    if text in (NEW_SNAPSHOT, "false") or ListingSnapshot.from_id(text):
+        return "" if text == "false" else text
+    raise invalid_parameter(
+        "snapshot", f"{text!a:.40} is not true, false, or the `snapshot` field of the previous page"
+    )
+
+
 def _replica_count(text: str) -> int | str:
     return int(text) if _NON_NEGATIVE_INTEGER.fullmatch(text) else text  # validation.replicas() checks any other text.
 
@@ -314,6 +333,8 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     },
     **{name: partial(_version, name) for name in ("at-least", "newer-than")},
     "idempotency": _idempotency,
+    "snapshot": _snapshot,
+    "release": partial(_boolean, "release"),
     "partition": partial(_non_negative_integer, "partition"),
     "key": lambda text: validation.key(text.encode()),
 }

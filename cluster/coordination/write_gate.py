@@ -1,0 +1,191 @@
+"""Holds back the client writes that this node coordinates while a snapshot listing marks and seals their key range.
+
+A hold delays new writes and transactions that touch its range, and reports when the running ones have finished. It only
+helps a listing to finish: a listing is correct even if a node misses a hold or ends it early.
+
+All holds of a node share one period, which begins with the first hold and ends with the last release or at its time
+limit. No write waits beyond the end of the period. A gap follows, and the holds that are requested during the gap begin
+together after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from typing import Any
+
+from kvstore.cluster.model.key_set import KeySet
+from kvstore.cluster.protocol.messages.replication import Respond
+from kvstore.cluster.protocol.messages.snapshots import HoldReply, HoldWrites, ReleaseWrites
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import call_safely, set_result_once
+
+DRAIN_SHARE = 0.7
+"""A hold waits for running writes for this fraction of its period. The rest is kept for the mark and the seal."""
+GAP_SHARE = 0.5
+"""The gap after a period of holds, as a fraction of the time that the period took."""
+
+KeyedItems = Sequence[tuple[bytes, Any]]
+"""The writes of a batch or the operations of a transaction, each with its key."""
+
+
+class RunningWrites:
+    """Writes that have passed the gate together, and have not all finished."""
+
+    __slots__ = ("items", "unfinished")
+
+    def __init__(self, items: KeyedItems) -> None:
+        self.items = items
+        self.unfinished = len(items)
+
+    def touches(self, keys: KeySet) -> bool:
+        return any(key in keys for key, _ in self.items)
+
+
+@dataclass(slots=True)
+class _Hold:
+    request: HoldWrites
+    keys: KeySet
+    reply: Callable[[HoldReply], None] | None
+    """Sends the reply to the request. It is None once the reply has been sent."""
+    awaited: set[RunningWrites] = field(default_factory=set)
+
+
+class WriteGate:
+    """Tracks the writes that this node coordinates, and delays new ones while their keys are held."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._now_s = clock.monotonic_s
+        self._running: set[RunningWrites] = set()
+        self.holds: dict[str, _Hold] = {}
+        """The holds of the current period, by name. It is empty between periods."""
+        self._requested: dict[str, _Hold] = {}
+        """The holds that wait for the end of the gap."""
+        self._held = KeySet(())
+        self._waiting: list[tuple[Sequence[bytes], Callable[[], None]]] = []
+        self._began_s = 0.0
+        self._length_s = 0.0
+        self._gap_end_s = -inf
+        self._timer: asyncio.TimerHandle | None = None
+        self.delayed = 0
+        """The number of writes and transactions that have waited for a hold since this node started."""
+
+    # -- writes ------------------------------------------------------------------------------------------------------
+
+    def delays(self, key: bytes, timeout_s: float) -> bool:
+        """Return True if a write must wait. A write that could time out while it waits is let through."""
+        return key in self._held and self._now_s() + timeout_s > self._began_s + self._length_s
+
+    def call_when_released(self, keys: Sequence[bytes], begin: Callable[[], None]) -> None:
+        """Call `begin` once none of the keys is held any longer. At least one of them must be held now."""
+        self.delayed += 1
+        self._waiting.append((keys, begin))
+
+    async def wait(self, keys: Sequence[bytes], timeout_s: float) -> float:
+        """Wait until the keys may be written, and return what is left of the timeout."""
+        if not any(self.delays(key, timeout_s) for key in keys):
+            return timeout_s
+        deadline_s = self._now_s() + timeout_s
+        released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.call_when_released(keys, partial(set_result_once, released, None))
+        await released
+        return max(deadline_s - self._now_s(), 0.001)
+
+    def begin(self, items: KeyedItems) -> RunningWrites:
+        """Register writes that are starting. The caller must report their end with finish()."""
+        running = RunningWrites(items)
+        self._running.add(running)
+        for hold in self.holds.values():
+            if hold.reply is not None and running.touches(hold.keys):
+                hold.awaited.add(running)
+        return running
+
+    def finish(self, running: RunningWrites, count: int) -> None:
+        """Record that `count` of the writes have finished."""
+        running.unfinished -= count
+        if not running.unfinished:
+            self._running.discard(running)
+            for hold in self.holds.values():
+                hold.awaited.discard(running)
+                if hold.reply is not None and not hold.awaited:
+                    # A transaction starts to unlock its keys in a new task, just after it has returned its outcome.
+                    asyncio.get_running_loop().call_soon(self._reply_if_drained, hold)
+
+    # -- holds -------------------------------------------------------------------------------------------------------
+
+    def handle(self, request: HoldWrites | ReleaseWrites, respond: Respond, token: int) -> None:
+        """Begin or end a hold for a listing that this node or a peer coordinates."""
+        if isinstance(request, ReleaseWrites):
+            self._end([request.hold])
+            respond(token, HoldReply(is_drained=False))
+        else:
+            self._end([request.hold])  # A duplicate replaces the first request, which must still get its reply.
+            self._requested[request.hold] = _Hold(request, KeySet(request.ranges), partial(respond, token))
+            self._advance()
+
+    def _advance(self) -> None:
+        """Begin the requested holds unless the gap forbids it, end those whose time is up, and set the timer."""
+        now_s = self._now_s()
+        if self.holds and now_s >= self._began_s + self._length_s:
+            self._end(list(self.holds))
+        if self._requested and now_s >= self._gap_end_s:
+            self._begin_requested(now_s)
+        next_s = self._gap_end_s if self._requested else inf
+        if self.holds:
+            next_s = self._began_s + DRAIN_SHARE * self._length_s
+            if now_s >= next_s:
+                next_s = self._began_s + self._length_s
+                for hold in list(self.holds.values()):
+                    _reply(hold, is_drained=not hold.awaited)
+        if self._timer is not None:
+            self._timer.cancel()
+        # Timers have a resolution of a millisecond, and may fire early by less than that.
+        delay_s = max(next_s - now_s, 0.001)
+        self._timer = None if next_s == inf else asyncio.get_running_loop().call_later(delay_s, self._advance)
+
+    def _begin_requested(self, now_s: float) -> None:
+        if not self.holds:
+            self._began_s = now_s
+            self._length_s = 0.0
+        for hold in self._requested.values():
+            self._length_s = max(self._length_s, hold.request.length_ms / 1000)
+            hold.awaited = {running for running in self._running if running.touches(hold.keys)}
+            asyncio.get_running_loop().call_soon(self._reply_if_drained, hold)
+        self.holds |= self._requested
+        self._requested = {}
+        self._update_held()
+
+    def _reply_if_drained(self, hold: _Hold) -> None:
+        if not hold.awaited:
+            _reply(hold, is_drained=True)
+
+    def _end(self, names: Iterable[str]) -> None:
+        """End some holds, and start the writes that no other hold delays."""
+        held_before = len(self.holds)
+        for name in names:
+            if hold := self.holds.pop(name, None) or self._requested.pop(name, None):
+                _reply(hold, is_drained=False)
+        if len(self.holds) == held_before:
+            return
+        if not self.holds:
+            now_s = self._now_s()
+            self._gap_end_s = now_s + GAP_SHARE * min(now_s - self._began_s, self._length_s)
+        self._update_held()
+        waiting, self._waiting = self._waiting, []
+        for keys, begin in waiting:
+            if any(key in self._held for key in keys):
+                self._waiting.append((keys, begin))
+            else:
+                call_safely(begin)
+
+    def _update_held(self) -> None:
+        self._held = KeySet(keys for hold in self.holds.values() for keys in hold.request.ranges)
+
+
+def _reply(hold: _Hold, *, is_drained: bool) -> None:
+    reply, hold.reply = hold.reply, None
+    if reply is not None:
+        reply(HoldReply(is_drained))

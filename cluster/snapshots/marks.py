@@ -1,0 +1,249 @@
+"""A replica's side of a snapshot listing: it preserves the records of a key range as they were at the listing's mark.
+
+From the mark on, the replica saves the preimage of each key in the range that changes or is purged. The seal, or the
+first read if that arrives earlier, checks that no key has changed since the mark. If one has, the replica drops the
+snapshot and has no vote in the listing. Nothing pauses, and nothing is written to disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.model.key_set import KeySet
+from kvstore.cluster.protocol.messages.ranges import RangeReply
+from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Unhealthy
+from kvstore.cluster.protocol.messages.snapshots import (
+    MarkRange,
+    MarkRefusal,
+    MarkRefused,
+    MarkRequest,
+    ReadMarkedRange,
+    SealRange,
+    SnapshotAck,
+)
+from kvstore.cluster.snapshots.preimages import generation_of
+from kvstore.storage.ballot import NONE
+from kvstore.storage.engine import CorruptState, StorageError
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
+from kvstore.storage.record import Record
+
+MARKS_MAX = 512
+"""The most snapshot listings that may be open on a replica. Each one slows down the writes to its range a little."""
+IDLE_S_MAX = 20.0
+"""A replica drops the snapshot of a listing that has not been read for this long."""
+SAVED_BYTES_MAX = 64 << 20
+"""The memory limit for the preimages of one listing. All listings together may use twice as much."""
+KEY_OVERHEAD_BYTES = 250
+"""The memory that a preimage takes besides its key and value."""
+_GONE = MarkRefused(MarkRefusal.GONE)
+
+
+@dataclass(slots=True)
+class _Mark:
+    ranges: Sequence[KeyRange]
+    keys: KeySet
+    generation: object
+    watermarks: Mapping[int, int]
+    """The GC watermarks at the mark. A later one may cover a delete that no majority had at the listing's moment."""
+    ticket: int
+    """The group commit that stores the last write before the mark."""
+    used_s: float
+    commit_sequence: int | None = None
+    expiry_ms: int | None = None
+    """The time by which the listing judges TTLs, or None until the seal."""
+    preimages: dict[bytes, Record | None] = field(default_factory=dict)
+    saved_bytes: int = 0
+    refusal: MarkRefused | None = None
+    """The reply to all further requests, once the preimages have been freed."""
+
+
+class RangeMarks:
+    """Holds the marked key ranges of one replica, and handles the requests that mark, seal, read and drop them."""
+
+    def __init__(self, services: NodeServices) -> None:
+        self._services = services
+        self._now_s = services.context.clock.monotonic_s
+        self._states = services.replica.states
+        self._marks: dict[str, _Mark] = {}
+        self._marked: KeySet | None = None
+        """The union of all marked ranges, or None if it must be computed again."""
+        self._sweeper: asyncio.Task[None] | None = None
+        self.saved_bytes = 0
+        self._states.before_purge = self._save_before_purge
+
+    def __len__(self) -> int:
+        return len(self._marks)
+
+    def handle(self, request: MarkRequest, respond: Respond, token: int) -> None:
+        """Handle a request from a peer or from this node, and send the reply with `respond(token, reply)`."""
+        name = request.snapshot
+        if isinstance(request, MarkRange):
+            respond(token, self._mark(request))
+        elif isinstance(request, SealRange):
+            respond(token, self._seal(name, request.expiry_ms) or SnapshotAck())
+        elif isinstance(request, ReadMarkedRange):
+            if refusal := self._seal(name, request.query.live_after_ms):
+                respond(token, refusal)
+            else:
+                work = self._serve(self._marks[name], request.query, respond, token)
+                self._services.tasks.spawn(work, "read a snapshot listing")
+        else:
+            self._drop(name)
+            respond(token, SnapshotAck())
+
+    def _mark(self, request: MarkRange) -> PeerReply:
+        services = self._services
+        if reason := services.health.read_rejection():
+            return Unhealthy(reason)
+        # A duplicate may arrive after the first mark was dropped. Nobody can read it, as the listing has ended.
+        if request.epoch != services.topology().epoch or request.snapshot in self._marks:
+            return _GONE
+        if len(self._marks) >= MARKS_MAX:
+            return MarkRefused(MarkRefusal.TOO_MANY)
+        if not self._marks:
+            self._states.preimage_hooks.append(self._on_changes)
+        watermarks = dict(services.watermarks.gc_watermarks)
+        keys = KeySet(request.ranges)
+        mark = _Mark(request.ranges, keys, generation_of(services), watermarks, services.commits.ticket, self._now_s())
+        self._marks[request.snapshot] = mark
+        self._marked = None
+        self._sweeper = services.tasks.keep_running(self._sweeper, self._drop_idle, "drop idle snapshot listings")
+        return SnapshotAck()
+
+    def _seal(self, name: str, expiry_ms: int) -> MarkRefused | None:
+        """Seal a mark unless it is sealed already. Return the refusal if this replica cannot serve the listing."""
+        if (mark := self._marks.get(name)) is None:
+            return _GONE
+        if mark.expiry_ms is None:
+            mark.expiry_ms = expiry_ms
+        mark.used_s = self._now_s()
+        return self._refusal(mark) if mark.expiry_ms == expiry_ms else _GONE
+
+    def _refusal(self, mark: _Mark) -> MarkRefused | None:
+        if mark.generation != generation_of(self._services) or self._services.health.read_rejection():
+            self._free(mark, _GONE)
+        return mark.refusal
+
+    # -- saving preimages --------------------------------------------------------------------------------------------
+
+    def _on_changes(self, changes: Iterable[tuple[bytes, Record | None, object]]) -> None:
+        if self._marked is None:
+            self._marked = KeySet(keys for mark in self._marks.values() for keys in mark.ranges)
+        marked = self._marked
+        if not (preimages := [(key, before) for key, before, _ in changes if key in marked]):
+            return
+        for mark in self._marks.values():
+            if mark.expiry_ms is not None:
+                self._save(mark, preimages)
+            elif any(key in mark.keys for key, _ in preimages):
+                self._free(mark, _GONE)
+
+    async def _save_before_purge(self, ballots: Mapping[bytes, int]) -> None:
+        """Save the rows that a purge is about to delete, except those that were already purgeable at the mark."""
+        partition_of = self._services.trees.partition_of
+        for mark in list(self._marks.values()):
+            keys = [
+                key
+                for key, ballot in ballots.items()
+                if key in mark.keys and ballot > mark.watermarks.get(partition_of(key), NONE)
+            ]
+            # One row at a time, because an expired value may be large.
+            for key in keys:
+                if mark.refusal is None and key not in mark.preimages:
+                    try:
+                        state = (await self._services.engine.load([key]))[key]
+                    except StorageError:
+                        state = None
+                    if state is None or isinstance(state, CorruptState):
+                        self._free(mark, _GONE)
+                    else:
+                        self._save(mark, [(key, state.record)])
+
+    def _save(self, mark: _Mark, preimages: Iterable[tuple[bytes, Record | None]]) -> None:
+        if mark.refusal is not None:
+            return
+        size = 0
+        for key, before in preimages:
+            if key not in mark.preimages and key in mark.keys:
+                mark.preimages[key] = before
+                size += KEY_OVERHEAD_BYTES + len(key) + (len(before.value or b"") if before is not None else 0)
+        mark.saved_bytes += size
+        self.saved_bytes += size
+        if mark.saved_bytes > SAVED_BYTES_MAX:
+            self._free(mark, MarkRefused(MarkRefusal.TOO_LARGE))
+        while self.saved_bytes > 2 * SAVED_BYTES_MAX:
+            self._free(max(self._marks.values(), key=lambda other: other.saved_bytes), _GONE)
+
+    # -- reading -----------------------------------------------------------------------------------------------------
+
+    async def _serve(self, mark: _Mark, query: RangeQuery, respond: Respond, token: int) -> None:
+        try:
+            reply = await self._read(mark, query) if mark.keys.covers(query.keys) else _GONE
+        except StorageError as error:
+            reply = Unhealthy(str(error))
+        respond(token, reply)
+
+    async def _read(self, mark: _Mark, query: RangeQuery) -> PeerReply:
+        """Read a block as it was at the mark. The ballots, which overlay() needs, are read only after changes."""
+        services = self._services
+        if mark.commit_sequence is None:
+            await services.commits.wait(mark.ticket)
+            mark.commit_sequence = services.engine.commit_sequence
+        watermarks = (min(ballot, mark.watermarks.get(at, NONE)) for at, ballot in enumerate(query.watermarks))
+        query = replace(query, watermarks=tuple(watermarks))
+        has_ballots = query.wants_ballots or any(key in query.keys for key in mark.preimages)
+        while True:
+            reply = await services.replica.read_range(
+                with_ballots(query) if has_ballots else query, mark.commit_sequence
+            )
+            if (refusal := self._refusal(mark)) or not isinstance(reply, RangeReply):
+                return refusal or reply
+            covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)
+            preimages = {key: record for key, record in mark.preimages.items() if key in covered}
+            if has_ballots or not preimages:
+                _restore(reply.block, preimages, query)
+                return reply
+            has_ballots = True
+
+    # -- dropping ----------------------------------------------------------------------------------------------------
+
+    async def _drop_idle(self) -> None:
+        while self._marks:
+            await asyncio.sleep(IDLE_S_MAX / 10)
+            for name in [name for name, mark in self._marks.items() if self._now_s() > mark.used_s + IDLE_S_MAX]:
+                self._drop(name)
+
+    def _free(self, mark: _Mark, refusal: MarkRefused) -> None:
+        self.saved_bytes -= mark.saved_bytes
+        mark.saved_bytes = 0
+        mark.preimages = {}
+        mark.refusal = mark.refusal or refusal
+
+    def _drop(self, name: str) -> None:
+        if (mark := self._marks.pop(name, None)) is not None:
+            self._free(mark, _GONE)
+            self._marked = None
+            if not self._marks:
+                self._states.preimage_hooks.remove(self._on_changes)
+
+
+def _restore(block: RangeBlock, preimages: dict[bytes, Record | None], query: RangeQuery) -> None:
+    """Put the preimages into a block of current records, and end it early if they alone exceed the query's limits."""
+    found = 0
+    value_bytes = 0
+    for key in sorted(preimages, reverse=query.keys.reverse) if query.limit else ():
+        if (record := preimages[key]) is not None and record.value is not None:
+            found += 1
+            value_bytes += len(record.value)
+            if found >= query.limit or 0 < query.bytes_max <= value_bytes:
+                rest = query.keys.after(key)
+                preimages |= dict.fromkeys(filter(rest.__contains__, (*block.ballots, *preimages)))
+                overlay(block, preimages, query)
+                block.last = key
+                return
+    overlay(block, preimages, query)
