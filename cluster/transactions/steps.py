@@ -122,6 +122,8 @@ class StepRunner:
 
     def _submit(self, batch: ChangeBatch) -> None:
         steps: Steps = batch.changes  # type: ignore[assignment]
+        if steps and type(steps[0][1]) is ResolveIntent:
+            self._coordinator.track(batch)  # The keys may be unlocked after the transaction has responded.
         for index, (key, step) in enumerate(steps):
             if type(step) is Observe:
                 timeout_s = batch.deadline_s - self._context.clock.monotonic_s()
