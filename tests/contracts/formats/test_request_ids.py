@@ -52,3 +52,10 @@ def test_pinned_getset_result_in_a_request_log_is_decoded() -> None:
     log = RequestLog((LoggedRequest(REQUEST, bytes.fromhex("9607090300990505c2c4036f6c64a17400c0c0c090")),))
     outcome = logged_outcome(Record(9, 9, False, b"new", requests=log), REQUEST, ("n1",))
     assert outcome == OperationResult(9, 3, 0, Record(5, 5, False, b"old", "t"), ("n1",))
+
+
+def test_pinned_dated_idempotency_key_of_a_transaction() -> None:
+    key = "kv-auto-000102030405060708090a0b0c0d0e0f-at-1a3185c5000"
+    assert request_ids.with_creation_time(key[:40], 1_800_000_000_000) == key
+    assert request_ids.creation_time_of(key) == 1_800_000_000_000
+    assert request_ids.creation_time_of(key[:40]) == request_ids.creation_time_of(key[:44] + "1") == 0

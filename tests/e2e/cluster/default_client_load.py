@@ -48,7 +48,8 @@ class ClientLoad:
         assert self.errors or (previous.text if previous else "-1") == str(number - 1)
 
     def transaction(self, number):
-        self.client.txn([kvstore.Incr(self.key("transaction", number)), kvstore.Incr(self.key("copy", number))])
+        steps = [kvstore.Incr(self.key("transaction", number)), kvstore.Incr(self.key("copy", number))]
+        self.client.txn([*steps, kvstore.Get(self.key("put", number))])
 
     def lock(self, number):
         with self.client.lock(self.key("lock", number), ttl=60, wait=30):

@@ -107,7 +107,7 @@ def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_p
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
-def test_old_and_new_clients_see_no_error_during_an_upgrade_to_protocol_12_and_its_rollback(tmp_path: Path) -> None:
+def test_old_and_new_clients_see_no_error_during_an_upgrade_from_protocol_11_and_its_rollback(tmp_path: Path) -> None:
     source = unpack_release(BEFORE_EARLY_REPLIES, tmp_path)
     with (
         MixedCluster(tmp_path, source, "kvstore") as cluster,
