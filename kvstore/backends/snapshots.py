@@ -7,7 +7,7 @@ import random
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,7 +16,7 @@ from kvstore.backends.scheduling import waits
 from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, Snapshot, Store
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import ConditionFailed, KvstoreError, ReadTimedOut, TooLarge
-from kvstore.values import Entry, ListPage
+from kvstore.values import Entry, ListPage, Receipt
 
 T = TypeVar("T")
 
@@ -75,33 +75,63 @@ async def read(store: Store, options: CallOptions, read_pages: Callable[[CallOpt
             return result
 
 
-async def collect(
+class PageSink(Protocol):
+    """Receives the pages of a snapshot listing."""
+
+    def clear(self) -> None:
+        """Discard all pages, because the listing starts from its beginning."""
+
+    def add(self, page: ListPage) -> None: ...
+
+
+class MemorySink:
+    """Collects the entries of a snapshot listing, and raises TooLarge if they exceed LISTING_BYTES_MAX."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        self.entries: list[Entry] = []
+        self.receipt: Receipt | None = None
+        self._size = 0
+
+    def add(self, page: ListPage) -> None:
+        self._size += sum(map(_memory_bytes, page.entries))
+        if self._size > LISTING_BYTES_MAX:
+            raise TooLarge(
+                f"Range too large: the snapshot listing needs more than {LISTING_BYTES_MAX >> 20} MiB of memory. "
+                "Use a narrower prefix or a limit, list without values, or run `kvstore export --snapshot`, which "
+                "keeps the listing on disk.",
+                limit=LISTING_BYTES_MAX,
+            )
+        self.entries += page.entries
+        self.receipt = page.receipt
+
+
+async def scan(
     store: Store,
     prefix: str,
     after: str | None,
     limit: int | None,
     options: CallOptions,
+    sink: PageSink,
     *,
     with_values: bool,
     listing: ListOptions = PLAIN_LISTING,
-) -> ListPage:
-    """Return a whole snapshot listing as one page. Raise TooLarge if it exceeds LISTING_BYTES_MAX."""
-    wanted = sys.maxsize if limit is None else limit
+) -> int | None:
+    """Pass all pages of a snapshot listing to `sink`, and return the snapshot's `last_version`."""
 
-    async def read_pages(options: CallOptions) -> ListPage:
-        entries: list[Entry] = []
-        size = 0
+    async def read_pages(options: CallOptions) -> int | None:
+        assert options.snapshot is not None
+        sink.clear()
+        remaining = sys.maxsize if limit is None else limit
         position = after
         while True:
-            page = await store.page(
-                prefix, position, wanted - len(entries), options, with_values=with_values, listing=listing
-            )
-            entries += page.entries
-            size += sum(map(_memory_bytes, page.entries))
-            if size > LISTING_BYTES_MAX:
-                raise _too_large_error(prefix, with_values)
-            if (position := page.next) is None or len(entries) >= wanted:
-                return ListPage(tuple(entries), None, page.receipt)
+            page = await store.page(prefix, position, remaining, options, with_values=with_values, listing=listing)
+            sink.add(page)
+            remaining -= len(page.entries)
+            if (position := page.next) is None or remaining <= 0:
+                return options.snapshot.last_version
 
     return await read(store, options, read_pages)
 
@@ -114,12 +144,3 @@ async def _release(snapshot: Snapshot) -> None:
 
 def _memory_bytes(entry: Entry) -> int:
     return ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.content_type) + len(entry.value or b"")
-
-
-def _too_large_error(prefix: str, with_values: bool) -> TooLarge:
-    return TooLarge(
-        f"Range too large: a snapshot listing of {prefix!r} needs more than {LISTING_BYTES_MAX >> 20} MiB of memory. "
-        f"Nothing was returned. Use a narrower prefix or a limit, {'omit the values, ' if with_values else ''}"
-        "or run `kvstore export --snapshot`, which keeps the listing on disk.",
-        limit=LISTING_BYTES_MAX,
-    )

@@ -42,6 +42,8 @@ class Snapshot(Struct):
 
     id: str = ""
     """The store's own description of the moment."""
+    last_version: int | None = None
+    """The version of the last write before the moment. It is None in a cluster, where each key has its own order."""
     release: Callable[[], Awaitable[object]] | None = None
     """Frees what the store keeps for the remaining pages, if it keeps anything."""
 

@@ -146,6 +146,7 @@ class AsyncClient(AsyncKeys, AsyncBatches, AsyncPrefixes):
         key: str | None = None,
         values: bool = False,
         initial: bool = False,
+        snapshot: bool = False,
         after: str | None = None,
         max_outage: Duration | None = None,
     ) -> AsyncWatch:
@@ -163,6 +164,9 @@ class AsyncClient(AsyncKeys, AsyncBatches, AsyncPrefixes):
             values: If True, `put` events contain the new value.
             initial: If True, first deliver a `put` event for each key that already exists. The watch's
                 `initial_events()` and `has_initial_state` tell where these events end.
+            snapshot: If True, the initial state is that of one moment, as in `list()`, and no later event is older than
+                that moment. The same holds when the watch lists the keys again after a reset. The errors of `list()`
+                that a retry cannot fix, such as `TooLarge`, end the watch.
             after: The `id` of an event from an earlier watch. The new watch resumes just after the event with this
                 `id`.
             max_outage: The seconds that the watch may stay disconnected before it raises `Unavailable`. By default the
@@ -194,6 +198,7 @@ class AsyncClient(AsyncKeys, AsyncBatches, AsyncPrefixes):
             after=after,
             max_outage=limit_s,
             is_one_key=key is not None,
+            snapshot=bool(snapshot),
         )
         self._watches.add(watch)
         return watch

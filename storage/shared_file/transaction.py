@@ -81,8 +81,12 @@ class ReadTransaction:
         A corrupt row is never returned or skipped: it raises EntryCorrupt. Close the generator before the transaction
         ends, because an unfinished statement would keep the transaction open.
         """
-        with closing(self._scan(schema.scan_entries(values, reverse), first, end)) as cursor:
+        with closing(self.unverified_rows(first, end, values=values, reverse=reverse)) as cursor:
             yield from map(verified_row, cursor)
+
+    def unverified_rows(self, first: bytes, end: bytes, *, values: bool, reverse: bool) -> sqlite3.Cursor:
+        """Return the rows of rows() for a caller that passes them to verified_row() after the transaction."""
+        return self._scan(schema.scan_entries(values, reverse), first, end)
 
     def has_keys(self, first: bytes, end: bytes) -> bool:
         """Return True if [first, end) contains a key that is not deleted. The key may have expired."""

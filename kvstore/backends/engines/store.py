@@ -255,6 +255,7 @@ class EngineStore(LocalStore):
             # The time is taken first. A later time could hide a value whose TTL was extended after the revision.
             started_ms = wall_ms()
             found = await call.retry(call.engine.read, [layout.DELETED])
+            snapshot.last_version = found.revision
             snapshot.id = f"{found.revision} {started_ms + call.clock_offset_ms}"
         return PageScanner(call, level, cursor, Moment(*map(int, snapshot.id.split())))
 

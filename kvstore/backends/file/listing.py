@@ -12,7 +12,6 @@ from itertools import islice
 
 from kvstore.api.durations import seconds_until
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.backends import snapshots
 from kvstore.backends.file.entries import NeedsWriteTransaction
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.store import PageCount
@@ -28,25 +27,6 @@ DELETED_ROWS_MAX = 20_000
 """The most keys that one transaction deletes. Other processes wait for it, for about a tenth of a second."""
 COUNTED_ROWS_MAX = 20_000
 """The most keys that one transaction counts. Writers wait for it, for about a twentieth of a second."""
-SNAPSHOT_ROWS_MAX = 100_000
-"""The most keys that one transaction of a snapshot reads. Writers wait for it, for up to about half a second."""
-SNAPSHOT_VALUE_BYTES_MAX = 64 << 20
-"""The size of the values after which one transaction of a snapshot ends, for the same reason."""
-
-
-def snapshot_id(file: ReadTransaction, first_page_id: str, now_ms: int) -> str:
-    """Return an id that changes with every write and every expiry. Raise `snapshot-gone` if it has changed.
-
-    A file keeps no old versions, and a reader blocks all writers. A snapshot that is too large for one transaction
-    therefore succeeds only if the file does not change between its pages.
-    """
-    current_id = f"{file.last_version()}-{file.next_expiry_ms(now_ms)}"
-    if first_page_id not in ("", current_id):
-        raise snapshots.gone_error(
-            f"The file changed during the listing. While a file is being written, a snapshot can have at most "
-            f"{SNAPSHOT_ROWS_MAX:,} keys and {SNAPSHOT_VALUE_BYTES_MAX >> 20} MiB of values."
-        )
-    return current_id
 
 
 def page(
@@ -77,7 +57,7 @@ def page(
                     cursor.pass_item(common)
                     break
                 else:
-                    entries.append(_entry(row, with_values, now_ms))
+                    entries.append(to_entry(row, with_values, now_ms))
                     cursor.pass_item(key)
                 size += row[SIZE] if with_values else 0
                 if is_full():
@@ -118,7 +98,7 @@ def _next_rows(file: ReadTransaction, cursor: ListCursor, limit: int) -> tuple[S
     return rows, rows[-1][0].decode() if has_more else None
 
 
-def _entry(row: SqlRow, with_value: bool, now_ms: int) -> Entry:
+def to_entry(row: SqlRow, with_value: bool, now_ms: int) -> Entry:
     content_type = row[CONTENT_TYPE].decode("utf-8", "surrogatepass")
     value = row[SIZE + 1] if with_value else None
     left_s = seconds_until(row[EXPIRES_AT], now_ms)

@@ -6,6 +6,7 @@ the file as their atomic register.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
@@ -24,7 +25,7 @@ from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
 from kvstore.backends.events import EventBatch
-from kvstore.backends.file import entries, idempotency, watch
+from kvstore.backends.file import entries, idempotency, snapshots, watch
 from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.boot_id import monotonic_clock_id
 from kvstore.backends.file.entries import NeedsWriteTransaction
@@ -157,7 +158,7 @@ class FileStore(LocalStore):
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with a prefix."""
         self._consistency_level(options)
-        rows_max = file_listing.COUNTED_ROWS_MAX if options.snapshot is None else file_listing.SNAPSHOT_ROWS_MAX
+        rows_max = file_listing.COUNTED_ROWS_MAX if options.snapshot is None else snapshots.ROWS_MAX
         return await self._read_page(
             partial(file_listing.count_page, cursor=ListCursor(prefix, after), rows_max=rows_max), options
         )
@@ -189,25 +190,24 @@ class FileStore(LocalStore):
         cursor = ListCursor(prefix, after, listing)
         if options.snapshot is None:
             count, size = validation.limit(limit), file_listing.PAGE_VALUE_BYTES_MAX
-        else:
-            count, size = min(limit, file_listing.SNAPSHOT_ROWS_MAX), file_listing.SNAPSHOT_VALUE_BYTES_MAX
-        return await self._read_page(
-            lambda file, now_ms: file_listing.page(file, now_ms, copy(cursor), count, with_values, size), options
+            return await self._read_page(
+                lambda file, now_ms: file_listing.page(file, now_ms, copy(cursor), count, with_values, size), options
+            )
+        build = await self._read_page(
+            lambda file, now_ms: snapshots.page(file, now_ms, copy(cursor), limit, with_values), options
         )
+        try:
+            return build() if waits.is_blocking() else await asyncio.to_thread(build)
+        except StorageError as error:
+            raise to_client_error(error, is_read=True) from error
 
     async def _read_page(self, work: Callable[[ReadTransaction, int], T], options: CallOptions) -> T:
         """Call `work` with a transaction and the current time, to read one page of a listing or a count."""
         if (snapshot := options.snapshot) is None:
             now_ms = self._clock.wall_ms()
             return await self._read_or_write(lambda file: work(file, now_ms), options.timeout_s)
-
-        def read_from_snapshot(file: ReadTransaction) -> tuple[str, T]:
-            file.last_version()  # The first read locks the file, and only then is the time that of its contents.
-            now_ms = self._clock.wall_ms()
-            return file_listing.snapshot_id(file, snapshot.id, now_ms), work(file, now_ms)
-
-        snapshot.id, page = await self._read_or_write(read_from_snapshot, options.timeout_s)
-        return page
+        join = partial(snapshots.join, snapshot, snapshot.id)
+        return await self._read_or_write(lambda file: work(file, join(file, self._clock.wall_ms)), options.timeout_s)
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes that any process makes to the keys with a prefix."""

@@ -9,7 +9,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.list_pages import LARGE_PAGE_FACTOR
 from kvstore.backends import snapshots
 from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, PrefetchingStore, ReceivedPage, StoreOpener
-from kvstore.values import Entry
+from kvstore.values import Entry, ListPage
 
 FIRST_PAGE_KEYS = 100
 """The number of keys in the first page. It is small, because many callers stop after a few keys."""
@@ -95,6 +95,11 @@ class KeyPager:
             if prefetch is not None:
                 prefetch.cancel()
 
+    async def copy_snapshot_to(self, sink: snapshots.PageSink) -> None:
+        """Pass the pages of a snapshot to `sink` instead of collecting them in memory. The cursor does not move."""
+        arguments = self._prefix, self._after, self._remaining, self._options, sink
+        await snapshots.scan(await self._open_store(), *arguments, with_values=self._values, listing=self._listing)
+
     async def _may_prefetch(self) -> bool:
         store = await self._open_store()
         timeout_s = store.timeout_s if self._options.timeout_s is None else self._options.timeout_s
@@ -110,13 +115,12 @@ class KeyPager:
         )
 
     async def _fetch(self, is_large: bool = False) -> ReceivedPage:
-        store = await self._open_store()
         if self._snapshot:
-            whole = self._prefix, self._after, self._remaining, self._options
-            page = await snapshots.collect(store, *whole, with_values=self._values, listing=self._listing)
-            return ReceivedPage.of(page)
+            await self.copy_snapshot_to(whole := snapshots.MemorySink())
+            return ReceivedPage.of(ListPage(tuple(whole.entries), None))
         limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
         arguments = self._prefix, self._after, limit, self._options
+        store = await self._open_store()
         if isinstance(store, PrefetchingStore):
             return await store.receive_page(
                 *arguments, with_values=self._values, listing=self._listing, is_large=is_large

@@ -37,5 +37,6 @@ class ListingOptions(TypedDict, total=False):
 class WatchOptions(TypedDict, total=False):
     key: str | None
     initial: bool
+    snapshot: bool
     after: str | None
     max_outage: Duration | None

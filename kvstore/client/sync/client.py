@@ -384,11 +384,14 @@ class Client(SyncKeys):
         key: str | None = None,
         values: bool = False,
         initial: bool = False,
+        snapshot: bool = False,
         after: str | None = None,
         max_outage: Duration | None = None,
     ) -> Watch:
         """Start watching the keys that start with a prefix. See AsyncClient.watch()."""
-        watch = self._async.watch(prefix, key=key, values=values, initial=initial, after=after, max_outage=max_outage)
+        watch = self._async.watch(
+            prefix, key=key, values=values, initial=initial, snapshot=snapshot, after=after, max_outage=max_outage
+        )
         return Watch(self._run_in_background, watch)
 
     @_documented_by(AsyncClient.register)

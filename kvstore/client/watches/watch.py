@@ -45,10 +45,11 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         after: str | None,
         max_outage: float | None = None,
         is_one_key: bool = False,
+        snapshot: bool = False,
     ) -> None:
         """Create a watch that has not started yet. `opened` is a function that returns the client's open backend."""
         self._outage = Outage(prefix, max_outage)
-        self._batches = WatchedKeys(opened, prefix, values, self._outage, is_one_key).batches(after, initial)
+        self._batches = WatchedKeys(opened, prefix, values, self._outage, is_one_key, snapshot).batches(after, initial)
         self._next_batch: asyncio.Future[EventBatch] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()

@@ -3,6 +3,10 @@
 A backend's event stream can repeat events, deliver them late, or report that it has missed some. A watch remembers the
 version of each key under its prefix. It uses these versions to drop duplicate and outdated events, and to report the
 differences from a fresh listing after events were missed.
+
+A key that a snapshot lacks has no version to compare with, although the stream may still hold an older put of it. On a
+file or an engine, the snapshot's last version identifies such puts. On a cluster, the watch resumes from its position
+before the snapshot, which makes a node send the current state of each key that has changed since.
 """
 
 from __future__ import annotations
@@ -10,15 +14,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
+from functools import partial
+from typing import TypeVar
+
+from msgspec.structs import replace
 
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends import snapshots
 from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
 from kvstore.errors import NoNodeReachable, ReadFailed, Unavailable
+from kvstore.storage.ballot import version_text
 from kvstore.values import Entry, ListPage
+
+T = TypeVar("T")
 
 DELETED_KEYS_MAX = 100_000
 """How many deleted keys a watch remembers, in order to drop late put events for those keys.
@@ -35,7 +47,9 @@ log = logging.getLogger("kvstore.client")
 class WatchedKeys:
     """Tracks the version of each key under a prefix, and turns a backend's event stream into ordered, unique events."""
 
-    def __init__(self, open_store: StoreOpener, prefix: str, values: bool, outage: Outage, is_one_key: bool) -> None:
+    def __init__(
+        self, open_store: StoreOpener, prefix: str, values: bool, outage: Outage, is_one_key: bool, snapshot: bool
+    ) -> None:
         """With `is_one_key`, `prefix` is the only key to watch, and the longer keys in the stream are dropped."""
         self._is_one_key = is_one_key
         self._open_store = open_store
@@ -49,6 +63,9 @@ class WatchedKeys:
         self._unreported: dict[str, str] = {}
         """The versions of the keys that existed when the watch resumed. The application may not have seen them yet."""
         self._was_reset = False
+        self._wants_snapshot = snapshot
+        self._snapshot_version: str | None = None
+        """The last version before the latest snapshot. It is "" on a cluster, and None if there was no snapshot."""
 
     async def batches(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
         """Yield an empty batch once the watch has started, and then each batch with new or missed events.
@@ -58,33 +75,33 @@ class WatchedKeys:
         store = await self._open_store()
         if self._is_one_key:  # A stream and a listing hide a key that the token may not read, whereas a read fails.
             await store.exists(self._prefix, CallOptions("strong"))
+        changes = store.changes(self._prefix, after, with_values=self._values)
         try:
-            async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
-                batch = await anext(changes)
-                if not initial:
-                    async for entries in self._pages(store, with_values=False, retry=False):
-                        (self._unreported if after else self._present).update(
-                            (entry.key, entry.version) for entry in entries
-                        )
-                yield EventBatch(())
-                while True:
-                    events = [] if initial else await self._filter_new(store, batch.events)
-                    if batch.is_reset:
-                        self._was_reset = True
-                        log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
-                    if events or batch.is_reset:
-                        yield EventBatch(events, batch.is_reset)
-                    if initial:
-                        async for page in self._initial_state(store):
-                            yield page
-                    elif batch.is_reset:
-                        async for events in self._relist(store, reports_all=batch.reuses_versions):
-                            if events:
-                                yield EventBatch(events)
-                    batch = await self._next_batch(changes)
-                    initial = False
+            batch = await anext(changes)
+            if not initial:
+                async for entries in self._pages(store, with_values=False, retry=False):
+                    (self._unreported if after else self._present).update(
+                        (entry.key, entry.version) for entry in entries
+                    )
+            yield EventBatch(())
+            while True:
+                events = [] if initial else await self._filter_new(store, batch.events)
+                if batch.is_reset:
+                    self._was_reset = True
+                    log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
+                if events or batch.is_reset:
+                    yield EventBatch(events, batch.is_reset)
+                if initial or batch.is_reset:
+                    async for page in self._initial_state(store) if initial else self._missed(store, batch):
+                        yield page
+                    if self._snapshot_version == "":
+                        await changes.aclose()
+                        changes = self._resume_after_snapshot(store, batch.id)
+                batch = await self._next_batch(changes)
+                initial = False
         finally:
             self._outage.cancel_warning()
+            await changes.aclose()
 
     async def _initial_state(self, store: Store) -> AsyncIterator[EventBatch]:
         """Yield the existing keys. Each page is held back until it is known whether more keys follow."""
@@ -94,6 +111,11 @@ class WatchedKeys:
                 yield EventBatch(previous)
             previous = events or previous
         yield EventBatch(previous, is_current=True)
+
+    async def _missed(self, store: Store, reset: EventBatch) -> AsyncIterator[EventBatch]:
+        async for events in self._relist(store, reports_all=reset.reuses_versions):
+            if events:
+                yield EventBatch(events)
 
     async def _next_batch(self, changes: AsyncIterator[EventBatch]) -> EventBatch:
         """Wait for the backend's next batch of events. Raise Unavailable if an outage exceeds its limit."""
@@ -113,12 +135,17 @@ class WatchedKeys:
             known = (self._deleted[key], True) if key in self._deleted else (self._present.get(key, ""), False)
             # After a reset, the deletion that is remembered may belong to a history that the store has lost.
             may_be_back = self._was_reset and key in self._deleted and not is_deleted
-            if (event.version, is_deleted) > known or (may_be_back and await self._is_stored(store, event)):
-                new.append(self._remember(event))
+            if self._snapshot_version is not None and not is_deleted and event.version <= self._snapshot_version:
+                continue
+            repeats_snapshot = self._snapshot_version is not None and is_deleted and key not in self._present
+            if _rank(event) > known or (may_be_back and await self._is_stored(store, event)):
+                self._remember(event)
+                if not repeats_snapshot:
+                    new.append(event)
         return new
 
     async def _is_stored(self, store: Store, event: Event) -> bool:
-        page = await self._page_with_retries(store, event.key, None, 1, with_values=False)
+        page = await self._with_retries(partial(_read_page, store, event.key, None, 1, with_values=False))
         return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
 
     def _remember(self, event: Event) -> Event:
@@ -136,7 +163,10 @@ class WatchedKeys:
         to an earlier state.
         """
         missing = self._unreported | self._present
-        async for entries in self._pages(store, with_values=self._values, retry=True):
+        pages = (
+            self._snapshot(store) if self._wants_snapshot else self._pages(store, with_values=self._values, retry=True)
+        )
+        async for entries in pages:
             for entry in entries:
                 missing.pop(entry.key, None)
             changed = [entry for entry in entries if reports_all or entry.version != self._present.get(entry.key)]
@@ -145,12 +175,50 @@ class WatchedKeys:
         if reports_all:
             self._deleted.clear()
 
+    async def _snapshot(self, store: Store) -> AsyncIterator[Sequence[Entry]]:
+        """Yield the watched keys at one moment, as a single page."""
+        listed = snapshots.MemorySink()
+        arguments = store, self._prefix, None, 1 if self._is_one_key else None, CallOptions(), listed
+        version = await self._with_retries(partial(snapshots.scan, *arguments, with_values=self._values))
+        self._snapshot_version = "" if version is None else version_text(version)
+        yield [entry for entry in listed.entries if not self._is_one_key or entry.key == self._prefix]
+
+    async def _resume_after_snapshot(self, store: Store, event_id: str) -> AsyncGenerator[EventBatch]:
+        """Stream a cluster's changes from before a snapshot on, without any state that is older than the snapshot.
+
+        While a node catches up, a delayed event of a key can precede the key's current state. All events are therefore
+        held back until the node has caught up, and only the newest one of each key is kept.
+        """
+
+        async def start() -> tuple[AsyncGenerator[EventBatch], EventBatch]:
+            changes = store.changes(self._prefix, event_id, with_values=self._values)
+            return changes, await anext(changes)
+
+        changes, batch = await self._with_retries(start)
+        async with aclosing(changes):
+            newest: dict[str, Event] = {}
+            while not batch.is_reset:
+                for event in batch.events:
+                    if _rank(event) >= _rank(newest.get(event.key, event)):
+                        newest[event.key] = event
+                if batch.is_current:
+                    # The events have changed their order, so only the id from before all of them is safe to resume at.
+                    batch = replace(batch, events=[replace(event, id=event_id) for event in newest.values()])
+                    break
+                yield replace(batch, events=())
+                batch = await anext(changes)
+            else:
+                batch = replace(batch, events=())
+            yield batch
+            async for batch in changes:
+                yield batch
+
     async def _pages(self, store: Store, *, with_values: bool, retry: bool) -> AsyncIterator[tuple[Entry, ...]]:
         after = None
         limit = 1 if self._is_one_key else LIST_LIMIT_MAX
-        read = self._page_with_retries if retry else _read_page
         while True:
-            page = await read(store, self._prefix, after, limit, with_values=with_values)
+            read = partial(_read_page, store, self._prefix, after, limit, with_values=with_values)
+            page = await (self._with_retries(read) if retry else read())
             if self._is_one_key and page.entries:  # A key sorts before all longer keys that start with it.
                 yield page.entries if page.entries[0].key == self._prefix else ()
                 return
@@ -158,21 +226,24 @@ class WatchedKeys:
             if (after := page.next) is None:
                 return
 
-    async def _page_with_retries(
-        self, store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool
-    ) -> ListPage:
-        async def attempt() -> ListPage | None:
+    async def _with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
+        async def attempt() -> tuple[T] | None:
             try:
-                return await _read_page(store, prefix, after, limit, with_values=with_values)
+                return (await read(),)
             except (Unavailable, NoNodeReachable, ReadFailed) as error:
                 self._outage.failed(error)
                 await asyncio.sleep(RETRY_S)
                 return None
 
-        while (page := await self._outage.within_limit(attempt())) is None:
+        while (result := await self._outage.within_limit(attempt())) is None:
             pass
         self._outage.succeeded()
-        return page
+        return result[0]
+
+
+def _rank(event: Event) -> tuple[str, bool]:
+    """Return the place of an event in the history of its key. An expiry has the version of the value that it ends."""
+    return event.version, event.kind != "put"
 
 
 async def _read_page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> ListPage:
