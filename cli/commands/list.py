@@ -7,6 +7,7 @@ import sys
 import click
 
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends import snapshots
 from kvstore.backends.arguments import to_list_options
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.global_options import CliOptions
@@ -27,6 +28,7 @@ from kvstore.values import Entry
 @option("--reverse", is_flag=True, help="List the keys in descending order.")
 @option("--delimiter", type=KEY, metavar="TEXT", help="List one level: group the keys that contain TEXT after PREFIX.")
 @option("--values", is_flag=True, help="Include the values.")
+@option("--snapshot", is_flag=True, help="List the keys as they were at one moment.")
 @file_flag
 @reading_options
 @click.pass_obj
@@ -41,10 +43,11 @@ def list_command(
     reverse: bool,
     delimiter: str | None,
     values: bool,
+    snapshot: bool,
 ) -> None:
     """List the keys that start with PREFIX, in byte order.
 
-    The keys are read page by page, so the listing is not a consistent snapshot.
+    Without --snapshot, the keys are read page by page, so the listing may show only a part of a transaction.
     """
     ignore_file_variable(options)
     columns = [
@@ -76,7 +79,17 @@ def list_command(
                 remaining -= len(page.entries)
                 position = page.next
 
-    run_request(options, print_pages)
+    async def print_snapshot(store: Store, call_options: CallOptions) -> None:
+        snapshots.require_strong(options.consistency)
+        listing = to_list_options(start, end, reverse, delimiter)
+        listed = snapshots.MemorySink()
+        await snapshots.scan(store, prefix, after, limit, call_options, listed, with_values=values, listing=listing)
+        with RowStream("keys", columns, options.output) as rows:
+            for first in range(0, len(listed.entries) or 1, LIST_LIMIT_MAX):
+                rows.add([_row(entry) for entry in listed.entries[first : first + LIST_LIMIT_MAX]])
+        show_receipt(options, listed.receipt)
+
+    run_request(options, print_snapshot if snapshot else print_pages)
 
 
 def _row(entry: Entry) -> Row:

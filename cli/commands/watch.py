@@ -34,6 +34,7 @@ GRACE_S = 5.0
 @option("--exact", is_flag=True, help="Watch only the key that equals PREFIX.")
 @option("--values", is_flag=True, help="Include the values.")
 @option("--initial", is_flag=True, help="Start with a put event for every existing key.")
+@option("--snapshot", is_flag=True, help="Read the initial state, and the state after missed changes, at one moment.")
 @option("--after", metavar="ID", help="Resume after the event with this id.")
 @option("--max-outage", type=DURATION, help="Exit with code 5 after being disconnected this long. [default: no limit]")
 @store_options
@@ -47,6 +48,7 @@ def watch_command(
     exact: bool,
     values: bool,
     initial: bool,
+    snapshot: bool,
     after: str | None,
     max_outage: float | None,
 ) -> None:
@@ -79,6 +81,7 @@ def watch_command(
                 key=prefix if exact else None,
                 values=values or bool(command),
                 initial=initial,
+                snapshot=snapshot,
                 after=after,
                 max_outage=max_outage,
             )

@@ -22,12 +22,14 @@ import stat
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from itertools import starmap
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.paths import value_fields
 from kvstore.api.platforms import IS_POSIX
+from kvstore.cli.commands.export.source import ReadPages, open_source
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
@@ -35,8 +37,8 @@ from kvstore.cli.common.keys.value_files import refuse_to_overwrite_store
 from kvstore.cli.common.terminal.interruptible_output import InterruptibleOutput
 from kvstore.cli.common.terminal.output import show_fields
 from kvstore.cli.common.terminal.progress import ProgressDisplay
-from kvstore.cli.common.transfer.run import run_transfer, stored_value
-from kvstore.values import Entry
+from kvstore.cli.common.transfer.export_format import StoredValue
+from kvstore.cli.common.transfer.run import run_transfer
 
 if TYPE_CHECKING:
     from kvstore.client.async_client import AsyncClient
@@ -47,7 +49,7 @@ GZIP_LEVEL = 6
 """The default level of the gzip program. Python's default is several times slower, and saves little more."""
 
 
-def export_json_lines(target: str, options: CliOptions, settings: dict[str, Any]) -> ExitCode:
+def export_json_lines(target: str, options: CliOptions, snapshot: bool, settings: dict[str, Any]) -> ExitCode:
     """Export to a file, or to standard output for `-`. `settings` are those of `run_transfer()`."""
     is_stream = target == "-" or (os.path.exists(target) and not os.path.isfile(target))
     state = "The output is incomplete." if is_stream else f"{target} was not changed."
@@ -66,7 +68,8 @@ def export_json_lines(target: str, options: CliOptions, settings: dict[str, Any]
         # The temporary file is created in the coroutine, so that Ctrl-C removes it.
         try:
             with destination as file, _encoder(target, file) as out:
-                return await _write_keys(out, client, prefix, progress)
+                async with open_source(client, prefix, snapshot) as pages:
+                    return await _write_keys(out, pages, progress)
         except OSError as error:
             raise cannot_write(error) from error
 
@@ -77,24 +80,19 @@ def export_json_lines(target: str, options: CliOptions, settings: dict[str, Any]
     return ExitCode.DONE
 
 
-async def _write_keys(
-    file: IO[bytes] | gzip.GzipFile, client: AsyncClient, prefix: str, progress: ProgressDisplay
-) -> int:
+async def _write_keys(file: IO[bytes] | gzip.GzipFile, pages: ReadPages, progress: ProgressDisplay) -> int:
     count = 0
-    pager = client.pages(prefix, values=True)
-    while not pager.is_over:
-        entries = await pager.next_page()
-        lines = [_line_for(entry, prefix) for entry in entries]  # A slow reader must not delay the expiry times.
-        file.writelines(lines)
+    async for page in pages(True):
+        file.writelines(starmap(_line_for, page))
         file.flush()
-        count += len(lines)
-        progress.show(f"export: {count:,} keys written", count, count if pager.is_over else None)
+        count += len(page)
+        progress.show(f"export: {count:,} keys written", count, None)
+    progress.show(f"export: {count:,} keys written", count, count)
     return count
 
 
-def _line_for(entry: Entry, prefix: str) -> bytes:
-    stored = stored_value(entry)
-    fields = {"key": entry.key[len(prefix) :], **value_fields(stored.value)}
+def _line_for(key: str, stored: StoredValue) -> bytes:
+    fields = {"key": key, **value_fields(stored.value)}
     if stored.content_type != DEFAULT_CONTENT_TYPE:
         fields["content_type"] = stored.content_type
     if stored.expires_at is not None:

@@ -27,7 +27,7 @@ class ListedKeys:
     def add(self, keys: Iterable[str]) -> None:
         """Append keys to the queue. Raises CommandFailed if the temporary file cannot be written."""
         encoded = [key.encode() for key in keys]
-        with _reporting_file_errors():
+        with reporting_file_errors():
             self._file.write(b"".join(len(key).to_bytes(_LENGTH_BYTES) + key for key in encoded))
             self._file.flush()
         self.total += len(encoded)
@@ -58,7 +58,8 @@ class ListedKeys:
 
 
 @contextmanager
-def _reporting_file_errors() -> Iterator[None]:
+def reporting_file_errors() -> Iterator[None]:
+    """Convert an error of a temporary file to CommandFailed."""
     try:
         yield
     except OSError as error:
