@@ -29,6 +29,7 @@ WORKLOADS = (
     "repeat",
     "session",
     "watch",
+    "snapshot",
 )
 """The workload names from kvstore/tools/verify/plan.py, repeated here so that `--help` need not import the client."""
 RATE_MAX = 5_000

@@ -38,6 +38,7 @@ from kvstore.tools.verify.plan import TRANSACTION_ERA_WORKLOADS, RunPlan
 from kvstore.tools.verify.runs import RunResult, run_local, run_on_nodes
 from kvstore.tools.verify.verdict import Verdict
 from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
+from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
 from kvstore.values import Get
 
 NEEDS_REPLICAS = "convergence"
@@ -166,6 +167,11 @@ async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[st
         except KvstoreError as error:
             if error.status == 404 or error.code == "not-yet-supported":
                 return dict.fromkeys(newer, "a node runs an older kvstore version that lacks the required features")
+    if SnapshotWorkload.name in newer:
+        for address in addresses:
+            store = store_for_address([address], plan.credentials, idempotent=False)
+            if skipped := await unsupported_workloads(store, [SnapshotWorkload.name], plan.prefix):
+                return skipped
     return {}
 
 

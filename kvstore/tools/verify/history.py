@@ -113,7 +113,7 @@ class OperationKind(StrEnum):
     TRANSFER = "transfer"
     """Move `amount` between the accounts `from` and `to` of the bank named `key`. `value` is the transfer's name."""
     AUDIT = "audit"
-    """Read all accounts of a simulated bank in one transaction.
+    """Read all accounts of a simulated bank in one transaction or one snapshot listing.
 
     A success records the `balances` and, in `value`, the names of the applied transfers. If the invocation has `min`,
     no balance may be below that limit.

@@ -19,6 +19,7 @@ from kvstore.tools.verify.workloads.keys import (
 )
 from kvstore.tools.verify.workloads.locks import LockWorkload, VoteWorkload
 from kvstore.tools.verify.workloads.sessions import SessionWorkload
+from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
 from kvstore.tools.verify.workloads.watches import WatchWorkload
 from kvstore.tools.verify.workloads.worker import Workload
 
@@ -38,6 +39,7 @@ TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     IdempotencyWorkload,
     SessionWorkload,
     WatchWorkload,
+    SnapshotWorkload,
 )
 """The test workloads that need transactions or other newer features, and so cannot run on older kvstore nodes."""
 WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}

@@ -21,7 +21,7 @@ HOP_BY_HOP_HEADERS = {"content-length", "transfer-encoding", "connection", "host
 BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
-    "lost-event", "late-event", "older-version",
+    "lost-event", "late-event", "older-version", "no-snapshots", "plain-listing",
 )  # fmt: skip
 
 
@@ -76,6 +76,11 @@ class FaultyNode:
             return await self._stream(request)
         if request.path == "/v1/txn":
             return await self._transact(request, json.loads(body))
+        if "snapshot" in request.query and self._bug == "no-snapshots":
+            problem = {"code": "bad-parameter", "parameter": "snapshot", "detail": "Unknown parameter."}
+            return web.json_response({"type": "about:blank", "title": "", "status": 400, **problem}, status=400)
+        if "snapshot" in request.query and self._bug == "plain-listing":
+            return await self._list_without_snapshot(request)
         if request.path.startswith("/v1/incr/") and self._injects("double-increment"):
             await self._forward(request, body)
         if (fake := self._faker_for(request)) is not None and self._should_inject():
@@ -107,6 +112,13 @@ class FaultyNode:
         if response.status == 412 and self._injects("refused-but-applied"):
             await run(compare=[])
         return response
+
+    async def _list_without_snapshot(self, request: web.BaseRequest) -> web.Response:
+        """Serve a page of a snapshot listing from a plain listing. The page is short, so that writes come between."""
+        query = {name: text for name, text in request.query.items() if name != "snapshot"} | {"limit": "3"}
+        self.injections += "after" not in query
+        async with self._session.get(self._target + request.path, params=query) as response:
+            return web.json_response(await response.json() | {"snapshot": "none"}, status=response.status)
 
     async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
         async with self._session.get(self._target + request.raw_path) as response:

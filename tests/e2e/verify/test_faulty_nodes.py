@@ -92,6 +92,7 @@ async def test_each_injected_bug_fails_its_check(
         ("half-transaction", "bank", "the sum is"),
         ("torn-snapshot", "bank", "An audit of bank"),
         ("no-compare", "bank", "An audit of bank"),
+        ("plain-listing", "snapshot", "An audit of bank"),
         ("double-increment", "incr", "applied twice"),
         ("forgotten-key", "repeat", "different responses"),
         ("forgotten-key", "repeat", "more than once"),
@@ -113,6 +114,14 @@ def test_workloads_that_an_older_node_does_not_support_are_skipped(node: Cluster
         result = verify(older.url, tmp_path, "register,bank,watch", "0.3s")
     assert result.code == ExitCode.DONE, result.err
     assert "skipped bank, watch: a node runs an older kvstore version" in result.err
+
+
+@pytest.mark.extended
+def test_snapshot_workload_is_skipped_if_a_node_has_no_snapshots(node: ClusterHarness, tmp_path: Path) -> None:
+    with FaultyNode(node.url("n1"), "no-snapshots") as older:
+        result = verify(older.url, tmp_path, "register,snapshot", "0.3s")
+    assert result.code == ExitCode.DONE, result.err
+    assert "skipped snapshot: not supported by the store (Unsupported listing option snapshot" in result.err
 
 
 def test_correct_node_is_valid_and_the_run_deletes_its_keys(node: ClusterHarness, tmp_path: Path) -> None:

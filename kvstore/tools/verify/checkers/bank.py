@@ -1,16 +1,16 @@
 """The bank checker, which tests that transactions are atomic and isolated, using transfers between accounts.
 
 All accounts start at 0, so the balances always sum to 0. Each transfer also appends its unique name to a ledger. An
-*audit* reads the ledger and all balances in one transaction. The ledger must contain every acknowledged transfer and no
-rejected one, and the balances must be exactly the result of the transfers in the ledger. That check works even if many
-transfers have an unknown outcome.
+*audit* reads the ledger and all balances in one transaction or one snapshot listing. The ledger must contain every
+acknowledged transfer and no rejected one, and the balances must be exactly the result of the transfers in the ledger.
+That check works even if many transfers have an unknown outcome.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Final
 
 from msgspec.structs import replace
@@ -35,6 +35,7 @@ def check(history: History) -> CheckResult:
                 findings.append(Finding(NAME, key, message, (audit,)))
                 break  # Later audits usually repeat the same error.
         findings += _incomparable_audits(key, audits)
+        findings += islice(_skipped_transfers(key, audits, transfers), 1)
     ledger_result = sets.check(history, OperationKind.TRANSFER, OperationKind.AUDIT)
     findings += [
         replace(
@@ -62,6 +63,24 @@ def _audit_problem(audit: Operation, transfers: Mapping[str, Operation]) -> str 
     if "min" in audit.extra and min(balances.values(), default=0) < audit.extra["min"]:
         return f"no account may fall below {audit.extra['min']}"
     return None
+
+
+def _skipped_transfers(key: str, audits: Sequence[Operation], transfers: Mapping[str, Operation]) -> Iterable[Finding]:
+    """Report audits that show a transfer, but lack one that was acknowledged before that transfer began."""
+    acknowledged = sorted(
+        (item for item in transfers.items() if item[1].outcome is Outcome.OK), key=lambda item: item[1].completed or 0
+    )
+    for audit in audits:
+        shown = transfers.keys() & map(str, audit.result)
+        earlier = next((transfer for name, transfer in acknowledged if name not in shown), None)
+        later = max((transfers[name] for name in shown), key=lambda transfer: transfer.invoked, default=None)
+        # The set checker reports a missing transfer that was acknowledged before the audit began.
+        if earlier and later and audit.invoked < (earlier.completed or 0) < later.invoked:
+            message = (
+                f"An audit of bank {key!r} does not show one moment: it has transfer {later.argument!r}, but lacks "
+                f"transfer {earlier.argument!r}, which was acknowledged before the other began."
+            )
+            yield Finding(NAME, key, message, sort_by_invocation((audit, earlier, later)))
 
 
 def _incomparable_audits(key: str, audits: Sequence[Operation]) -> Iterable[Finding]:

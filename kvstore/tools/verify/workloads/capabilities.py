@@ -39,6 +39,7 @@ PROBES: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
     "repeat": _keyed_transaction,
     "session": lambda client, key: client.session().get(key, consistency="weak"),
     "watch": _watch,
+    "snapshot": lambda client, key: client.count(key, snapshot=True),
 }
 """For each workload, a request that uses the feature it needs beyond plain reads and writes."""
 

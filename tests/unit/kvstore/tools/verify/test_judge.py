@@ -50,6 +50,7 @@ def increment_with_sum(process: int, by: int, total: int) -> list[dict[str, Any]
         ([transfer("x", "unknown"), audit("x", 0, 0)], "ledger add up to {'a': -5, 'b': 5}"),
         ([transfer("x"), transfer("y"), audit("xy", -10, 10)], "below -5"),
         ([concurrently(transfer("x"), transfer("y"), audit("x", -5, 5), audit("y", -5, 5))], "not serializable"),
+        ([audit("y", -5, 5)[:1], transfer("x"), transfer("y"), audit("y", -5, 5)[1:]], "does not show one moment"),
         (
             [concurrently(increment_with_sum(1, 2, 2), increment_with_sum(2, 3, 3))],
             "neither one's sum includes the other",

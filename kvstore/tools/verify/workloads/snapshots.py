@@ -1,0 +1,71 @@
+"""The snapshot workload, which tests that a snapshot listing shows one moment while keys appear, move and disappear."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from kvstore.tools.verify.history import OperationKind
+from kvstore.tools.verify.workloads.bank import ACCOUNTS, AMOUNT_MAX
+from kvstore.tools.verify.workloads.worker import Completion, RotatingKeyWorkload, WorkloadClient
+from kvstore.values import Append, Delete, Incr, Put, TxnStep
+
+AUDIT_SHARE = 0.3
+"""The fraction of the iterations that list the bank. It is high, because only a listing can reveal a violation."""
+SINGLE_PUT_SHARE = 0.2
+"""The fraction of transfers that move no money, and so can be a plain put instead of a transaction."""
+ARCHIVE_SHARE = 0.3
+"""The fraction of the other transfers that delete the client's ledger key instead of moving it."""
+
+
+class SnapshotWorkload(RotatingKeyWorkload):
+    """Transfers money between accounts, and audits them with snapshot listings. The bank checker judges the history.
+
+    Each client keeps the names of its recent transfers in a ledger key, which its next transfer moves to another key or
+    merges into an archive. A listing that shows both keys or neither therefore has a duplicate or a missing transfer.
+    """
+
+    name = "snapshot"
+    share = 0.5
+    group_size = 4
+    backoff_steps = 8
+
+    async def step(self, worker: WorkloadClient) -> None:
+        """Make one transfer, or list the bank."""
+        bank = self.next_key()
+        rng = worker.rng
+        if rng.random() < AUDIT_SHARE:
+            await self.read_key(worker, bank)
+            return
+        name = worker.new_value()
+        source, target = rng.sample(ACCOUNTS, 2)
+        new_key = f"{bank}/{rng.choice(ACCOUNTS)}/{name}"  # The ledger keys sort between the accounts.
+        fields: dict[str, Any] = {"value": name, "from": source, "to": target}
+        if rng.random() < SINGLE_PUT_SHARE:
+            put = partial(worker.client.put, new_key, name, consistency="strong")
+            await worker.call(OperationKind.TRANSFER, bank, put, amount=0, **fields)
+            return
+        amount = rng.randint(1, AMOUNT_MAX)
+        steps: list[TxnStep] = [Incr(f"{bank}/{source}", -amount), Incr(f"{bank}/{target}", amount)]
+        # A transfer that fails leaves the old ledger key behind for good, because the client may not know its state.
+        old_key, old_names = worker.memory.pop(bank, (None, ""))
+        names = f"{old_names}{name} "
+        if old_key is not None:
+            steps.append(Delete(old_key))
+        is_archived = rng.random() < ARCHIVE_SHARE
+        steps.append(Append(f"{bank}/{source}/archive", names) if is_archived else Put(new_key, names))
+        transfer = partial(worker.client.txn, steps)
+        completion = await worker.call(OperationKind.TRANSFER, bank, transfer, amount=amount, **fields)
+        if completion.is_ok and not is_archived:
+            worker.memory[bank] = new_key, names
+
+    async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
+        """Read all balances and ledger keys of the bank named `key` in one snapshot listing."""
+        return await worker.call(OperationKind.AUDIT, key, partial(_audit, worker, f"{key}/"), dict)
+
+
+async def _audit(worker: WorkloadClient, prefix: str) -> dict[str, Any]:
+    listing = worker.client.list(prefix, values=True, snapshot=True)
+    texts = {entry.key.removeprefix(prefix): entry.text async for entry in listing}
+    balances = {account: int(texts.pop(account, 0)) for account in ACCOUNTS}
+    return {"value": " ".join(texts.values()).split(), "balances": balances}
