@@ -10,10 +10,10 @@ import kvstore
 def settings(client: kvstore.Client, prefix: str) -> Iterator[dict[str, str]]:
     """Yield the settings under a prefix as a dict: first all of them, and then again after each change.
 
-    Intermediate states may be skipped, but the latest state always arrives. Keys arrive one at a time, so settings that
-    must change together belong in one value.
+    The first dict shows one moment. Later states may be skipped, but the latest one always arrives. Changes arrive one
+    key at a time, so settings that must change together belong in one value.
     """
-    with client.watch(prefix, values=True, initial=True) as events:
+    with client.watch(prefix, values=True, initial=True, snapshot=True) as events:
         current = {event.key.removeprefix(prefix): event.text for event in events.initial_events()}
         yield dict(current)
         for event in events:

@@ -47,10 +47,11 @@ def test_listings_match_a_model(db: Client, short_ttl: float, monkeypatch: pytes
     monkeypatch.setattr("kvstore.backends.file.listing.DELETED_ROWS_MAX", 1)
     monkeypatch.setattr("kvstore.backends.engines.reverse_scan.SCAN_KEYS_MIN", 4)
     assert [entry.key for entry in db.list(start="b/", end="b0", delimiter="/")] == ["b/"]  # The key "b/" has expired.
-    for _ in range(30):
+    for round_number in range(30):
         page_keys = source.choice([2, 7, 100])
         monkeypatch.setattr("kvstore.client.methods.listing.FIRST_PAGE_KEYS", 1)
         monkeypatch.setattr("kvstore.client.methods.listing.LIST_LIMIT_MAX", page_keys)
+        monkeypatch.setattr("kvstore.backends.file.snapshots.ROWS_MAX", page_keys)
         prefix = random_text(source, 0, 1)
         options: dict[str, Any] = {
             name: source.choice([None, None, prefix + random_text(source, 1, 3), random_text(source, 1, 2)])
@@ -60,6 +61,8 @@ def test_listings_match_a_model(db: Client, short_ttl: float, monkeypatch: pytes
         options |= {"limit": source.choice([None, 3 * page_keys]), "values": source.random() < 0.5}
         listed = list(db.list(prefix, **options))
         assert [(entry.key, entry.is_prefix) for entry in listed] == expected_items(live, prefix, options), options
+        if round_number % 3 == 0:
+            assert list(db.list(prefix, snapshot=True, **options)) == listed, options
         for entry in listed:
             if entry.is_prefix:
                 assert entry == Entry(entry.key, "", 0, "", None, None, True)

@@ -17,6 +17,7 @@ from tests.support.client_helpers import next_events
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.http_client import Client
+from tests.support.tiers import extended
 
 
 @dataclass
@@ -88,13 +89,14 @@ def follow(watch: kvstore.Watch, mirror: dict[str, str], expected: dict[str, str
             return event
 
 
-def test_rollback_resets_watches_and_fails_sessions(backend: Backend) -> None:
+@pytest.mark.parametrize("snapshot", [False, extended(True)])
+def test_rollback_resets_watches_and_fails_sessions(backend: Backend, snapshot: bool) -> None:
     good = {"app/changed": "good", "app/deleted": "good"}
     mirror = {}
     with kvstore.connect(backend.address, timeout=30) as db:
         db.batch([kvstore.Put(key, value) for key, value in good.items()])
         backend.save()
-        with db.watch("app/", values=True, initial=True) as watch:
+        with db.watch("app/", values=True, initial=True, snapshot=snapshot) as watch:
             follow(watch, mirror, good)
             session = db.session()
             session.put("app/changed", "bad")
@@ -113,7 +115,7 @@ def test_rollback_resets_watches_and_fails_sessions(backend: Backend) -> None:
             follow(watch, mirror, good | {"app/added": "again"})
         for _ in range(3):  # etcd passes the revision in the saved id
             db.put("other", "")
-        with db.watch("app/", values=True, after=last.id) as resumed:
+        with db.watch("app/", values=True, after=last.id, snapshot=snapshot) as resumed:
             follow(resumed, {}, mirror)
             assert resumed.resets == 1
 
