@@ -13,6 +13,8 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
+from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
+
 INJECTION_RATE = 0.3
 """The probability that the proxy misbehaves when it has the chance. It always takes the first one."""
 RARE_BUGS = {"torn-snapshot", "no-compare", "refused-but-applied", "two-holders"}
@@ -78,7 +80,7 @@ class FaultyNode:
             return await self._transact(request, json.loads(body))
         if "snapshot" in request.query and self._bug == "no-snapshots":
             problem = {"code": "bad-parameter", "parameter": "snapshot", "detail": "Unknown parameter."}
-            return web.json_response({"type": "about:blank", "title": "", "status": 400, **problem}, status=400)
+            return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}bad-parameter", **problem}, status=400)
         if "snapshot" in request.query and self._bug == "plain-listing":
             return await self._list_without_snapshot(request)
         if request.path.startswith("/v1/incr/") and self._injects("double-increment"):
