@@ -85,6 +85,7 @@ def _gateway_option(flag: str, *names: str, **settings: Any) -> Callable[[Decora
     "--clock-allowance",
     type=DURATION,
     help="Time that is added to the life of a session, to cover clock skew between the nodes. "
+    "A session's lock-delay counts towards it. "
     "[default: 5s, and 0 on a local file]",
 )
 @_gateway_option("--waiters-max", type=click.IntRange(min=1), default=5_000, help="Most open blocking queries.")
@@ -113,7 +114,7 @@ def consul_command(
 ) -> None:
     """Serve Consul's key-value, session and transaction API.
 
-    Programs that keep their state and locks in Consul, such as Patroni, OpenTofu and Traefik, can then use kvstore
+    Programs that keep their state and locks in Consul, such as Patroni, OpenTofu and Vault, can then use kvstore
     unchanged. Run one gateway on each host that has such a program, in place of the Consul agent.
 
     \b

@@ -130,9 +130,11 @@ class Sessions:
     def _lifetime_s(self, session: Session) -> float:
         """Return how long a session lives without a renewal.
 
-        Consul waits twice the TTL, and Patroni relies on that. The allowance covers a node whose clock is ahead.
+        Consul waits twice the TTL, and Patroni relies on keeping its lock that long. The allowance covers a node whose
+        clock is ahead. A lock-delay does so too, as long as the session still lives for the TTL that Consul promises.
         """
-        return 2 * session.ttl_s + self._clock_allowance_s
+        covered_s = min(session.lock_delay_s, session.ttl_s)
+        return 2 * session.ttl_s + max(self._clock_allowance_s - covered_s, 0)
 
     async def _extend_delay(self, session: Session, lifetime_s: float) -> None:
         """Write the delay key. This comes before the session's own write, so that a crash never loses the delay."""

@@ -96,14 +96,19 @@ def test_a_placeholder_session_id_is_an_unknown_session(gateway, folder, session
     assert gateway.send("PUT", f"kv/{folder}key?acquire={session}").body.startswith(b"invalid session")
 
 
-def test_a_session_lives_twice_its_ttl_plus_the_clock_allowance(endpoints, client):
-    with GatewayProcess(endpoints, "--clock-allowance", "1h") as gateway:
-        session = gateway.new_session(TTL="2h")
+@pytest.mark.parametrize(("lock_delay", "allowance_s"), [("0s", 90), ("60s", 30)])
+def test_a_session_lives_twice_its_ttl_plus_the_allowance_that_its_lock_delay_leaves(
+    endpoints, client, lock_delay, allowance_s
+):
+    lifetime_s = 4 * 3600 + allowance_s
+    with GatewayProcess(endpoints, "--clock-allowance", "90s") as gateway:
+        started = time.monotonic()
+        session = gateway.new_session(TTL="2h", LockDelay=lock_delay)
         key = f"_consul/sessions/{session}"
-        assert 5 * 3600 - 600 < client.get(key).expires_in <= 5 * 3600 + 1
+        assert -1 <= lifetime_s - client.get(key).expires_in <= time.monotonic() - started + 1
         client.touch(key, "1h")
         assert gateway.put(f"session/renew/{session}")[0]["TTL"] == "2h"
-        assert client.get(key).expires_in > 5 * 3600 - 600
+        assert -1 <= lifetime_s - client.get(key).expires_in <= time.monotonic() - started + 1
 
 
 def test_vaults_registration_is_accepted_with_one_warning(gateway):
