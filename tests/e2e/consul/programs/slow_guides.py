@@ -1,4 +1,4 @@
-"""Runs the code blocks of the Patroni and OpenTofu guides, with other ports. Run it with `make compat`.
+"""Runs the code blocks of the Patroni, OpenTofu and Vault guides, with other ports. Run it with `make compat`.
 
 The section "Install" is left out, because `make compat` has installed the programs.
 """
@@ -19,7 +19,7 @@ from tests.e2e.deploy.production_guide import Shell
 from tests.support.ports import PortBlock
 from tests.support.repository import ROOT
 
-PORT_OFFSETS = {"700": 0, "710": 10, "801": 20, "544": 30, "850": 40}
+PORT_OFFSETS = {"700": 0, "710": 10, "801": 20, "544": 30, "850": 40, "820": 50, "821": 60}
 """The guides' ports without their last digit, which is often `$n`, and where they go in a block of free ports."""
 
 
@@ -106,4 +106,17 @@ def test_opentofu_guide(tofu_program: str, ports: PortBlock, tmp_path: Path) -> 
         assert "tofu/demo-env:staging" in reader.follow("Use workspaces")
 
         reader.check_unit()
+        reader.follow("Stop")
+
+
+def test_vault_guide(vault_program: str, ports: PortBlock, tmp_path: Path) -> None:
+    path = os.pathsep.join([str(Path(sys.executable).parent), str(Path(vault_program).parent), os.environ["PATH"]])
+    with reading("vault.md", program_environment(tmp_path, PATH=path), ports) as reader:
+        reader.follow("Start kvstore")
+        reader.follow("Start the gateways")
+        reader.follow("Start Vault")
+
+        assert "/database" in reader.follow("Store a secret")
+        assert reader.follow("Fail over").endswith("swordfish")
+
         reader.follow("Stop")
