@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from tempfile import TemporaryFile
-from typing import Any, Self
+from typing import IO, Any, Self
 
 from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.forked import ForkedProcess
@@ -92,7 +92,7 @@ class GatewayProcess(ConsulApi):
             *flags,
         ]
         with open(os.devnull, "rb") as stdin:
-            self.process = ForkedProcess(arguments, clean_environment(**variables), stdin, self._log, self._log)
+            self.process = self._start(arguments, clean_environment(**variables), stdin, self._log)
         wait_until(lambda: self._announced_port() or self.process.poll() is not None, "the gateway listens")
         assert self._announced_port(), self.log()
         super().__init__(self._announced_port())
@@ -118,6 +118,9 @@ class GatewayProcess(ConsulApi):
         log = self.log()
         self._log.close()
         assert "Traceback" not in log, log
+
+    def _start(self, arguments: list[str], environment: dict[str, str], stdin: IO[bytes], log: IO[bytes]) -> Any:
+        return ForkedProcess(arguments, environment, stdin, log, log)
 
     def _announced_port(self) -> int:
         match = re.search(r"serving Consul's key-value API on \S+:(\d+)\n", self.log())

@@ -12,7 +12,7 @@ from kvstore.tools.consul.http import parsing, responses
 from kvstore.tools.consul.http.queries import EMPTY_INDEX, Queries, Query, Result, digest_index
 from kvstore.tools.consul.http.watches import Scope
 from kvstore.tools.consul.store.entries import UINT64_MAX, KeyEntry
-from kvstore.tools.consul.store.operations import WRITE_VERBS, Draft, InvalidSession, Operation, OperationFailed
+from kvstore.tools.consul.store.operations import WRITE_VERBS, InvalidSession, Operation
 from kvstore.tools.consul.store.reader import Reader
 from kvstore.tools.consul.store.writer import Writer
 from kvstore.values import Consistency
@@ -105,10 +105,7 @@ class KeyRoutes:
         is_read_only = not any(operation.verb in WRITE_VERBS for operation in operations)
         if is_read_only:
             parsing.refuse_conflicting(request, "stale", "consistent")
-        failures = {
-            position: OperationFailed("Must provide key") for position, op in enumerate(operations) if not op.key
-        }
-        draft = Draft({}, failures=failures) if failures else await self._writer.run(operations)
+        draft = await self._writer.run(operations)
         errors = [{"OpIndex": position, "What": str(failure)} for position, failure in draft.failures.items()]
         results = [{"KV": responses.entry_json(entry)} for entry in draft.results]
         outcome: dict[str, Any] = {"Results": None if errors else results, "Errors": errors or None}

@@ -19,7 +19,6 @@ from kvstore.tools.consul.http.sending import Sender
 from kvstore.tools.consul.http.session_routes import SessionRoutes
 from kvstore.tools.consul.http.watches import Watches
 from kvstore.tools.consul.settings import Settings
-from kvstore.tools.consul.store.pauses import Pauses
 from kvstore.tools.consul.store.quorum import Quorum
 from kvstore.tools.consul.store.reader import Reader
 from kvstore.tools.consul.store.sessions import Sessions
@@ -45,6 +44,10 @@ def _is_not_a_malformed_request(record: logging.LogRecord) -> bool:
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
+async def _options(_: web.Request, allowed_methods: str) -> web.Response:
+    return responses.response(b"", responses.TEXT, headers={"Allow": allowed_methods})
+
+
 class Gateway:
     """A server for Consul's key-value, session and transaction API."""
 
@@ -54,15 +57,14 @@ class Gateway:
         self._settings = settings
         self._keys = keys = StateKeys(settings.state_prefix)
         sessions = Sessions(client, keys, settings.clock_allowance_s)
-        self._pauses = pauses = Pauses(client, keys)
-        writer = Writer(client, keys, sessions, pauses)
+        writer = Writer(client, keys, sessions)
         self._sweeper = Sweeper(client, keys, sessions, writer)
         self._watches = Watches(client, keys, settings.waiters_max)
         self._sender = Sender()
         self._requests = 0
         self._quorum = Quorum(client, keys)
         queries = Queries(self._quorum, self._watches)
-        kv = KeyRoutes(Reader(client, keys, sessions, writer, pauses), writer, queries)
+        kv = KeyRoutes(Reader(client, keys, sessions, writer), writer, queries)
         session = SessionRoutes(settings, keys, sessions, self._sweeper, queries)
         self._routes: dict[str, dict[str, Handler]] = {
             "/v1/kv/": {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete},
@@ -99,7 +101,7 @@ class Gateway:
             settings = self._settings
             await web.TCPSite(runner, settings.host, settings.port, ssl_context=settings.tls, backlog=4_096).start()
             on_listening(runner.addresses[0][1])
-            await asyncio.gather(self._sweeper.run(), self._pauses.follow(), self._quorum.follow())
+            await asyncio.gather(self._sweeper.run(), self._quorum.follow())
         finally:
             self._watches.stop()
             await runner.cleanup()
@@ -121,9 +123,12 @@ class Gateway:
     def _route(self, method: str, path: str) -> tuple[Handler, str]:
         for route, handlers in self._routes.items():
             if path == route or (route.endswith("/") and path.startswith(route)):
-                if method not in handlers:
-                    raise GatewayError(405, f"method {method} not allowed", {"Allow": ",".join(handlers)})
-                return handlers[method], path.removeprefix(route)
+                if method in handlers:
+                    return handlers[method], path.removeprefix(route)
+                allowed = ",".join(["OPTIONS", *handlers])
+                if method == "OPTIONS":
+                    return _options, allowed
+                raise GatewayError(405, f"method {method} not allowed", {"Allow": allowed})
         raise unsupported.unknown_route(path)
 
     async def _agent_self(self, request: web.Request, _: str) -> web.Response:

@@ -50,9 +50,11 @@ class Draft:
     """The error of each failed operation, by its position. If there is any, the transaction must not be committed."""
 
     def run(self, operations: Sequence[Operation]) -> None:
-        """Apply the operations in order. As in Consul, a lock-delay is reported before any other failure."""
+        """Apply the operations in order. As in Consul, missing keys and lock-delays hide all other failures."""
         for position, operation in enumerate(operations):
-            if operation.verb == "lock" and operation.key in self.delayed:
+            if not operation.key:
+                self.failures[position] = OperationFailed("Must provide key")
+            elif operation.verb == "lock" and operation.key in self.delayed:
                 self.failures[position] = OperationFailed(
                     f"failed to lock key {_quoted(operation.key)} due to lock delay"
                 )

@@ -9,8 +9,6 @@ from kvstore.tools.consul.errors import GatewayError
 from kvstore.values import Value
 
 SESSION_SUFFIX_DIGITS = 8
-MARKER_PATH_BYTES_MAX = 700
-"""A transaction marker contains only this much of a path, so that the marker's own key stays within the key limit."""
 
 
 class StateKeys:
@@ -18,12 +16,9 @@ class StateKeys:
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
-        self.prefix_end = prefix.removesuffix("/") + "0"
-        """The lowest key that sorts after all state keys."""
         self.sessions = f"{prefix}sessions/"
         self.held = f"{prefix}held/"
-        self.pauses = f"{prefix}pauses/"
-        self._session_suffix = _digest(prefix)[:SESSION_SUFFIX_DIGITS]
+        self._session_suffix = digest(prefix)[:SESSION_SUFFIX_DIGITS]
 
     def new_session_id(self) -> str:
         """Return a random UUID whose last digits identify the state prefix."""
@@ -48,28 +43,17 @@ class StateKeys:
 
     def held_key(self, session_id: str, key: str) -> str:
         """Return the key that records that the session holds `key`. Its value is `key`."""
-        return f"{self.held}{session_id}/{_digest(key)}"
+        return f"{self.held}{session_id}/{digest(key)}"
 
     def key_of_record(self, record: Value) -> str | None:
         """Return the key that a record below `held` names, or None if no gateway has written the record."""
         key = record.value.decode(errors="replace")
-        return key if record.key.endswith(_digest(key)) else None
+        return key if record.key.endswith(digest(key)) else None
 
     def lock_delay(self, key: str) -> str:
         """Return the key that exists for as long as a lock-delay prevents acquiring `key`."""
-        return f"{self.prefix}lock-delays/{_digest(key)}"
-
-    def transaction_markers(self, path: str) -> str:
-        """Return the common prefix of the markers of all transactions that changed several keys below `path`."""
-        return f"{self.prefix}transactions/{path.encode()[:MARKER_PATH_BYTES_MAX].decode(errors='ignore')}"
-
-    def transaction_marker(self, path: str, key: str) -> str:
-        """Return the marker of a transaction that changes `key` and another key below `path`.
-
-        Transactions share a marker only if they also share `key`, so markers cause no additional conflicts.
-        """
-        return f"{self.transaction_markers(path)} {_digest(key)}"
+        return f"{self.prefix}lock-delays/{digest(key)}"
 
 
-def _digest(key: str) -> str:
+def digest(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()[:32]

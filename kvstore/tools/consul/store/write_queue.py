@@ -13,7 +13,6 @@ from weakref import WeakValueDictionary
 
 from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.tools.consul.errors import GatewayError
-from kvstore.tools.consul.store.pauses import Pauses
 
 OUTAGE_ERRORS = (Unavailable, NoNodeReachable, ReadFailed, OutcomeUnknown)
 OUTAGE_QUEUE_S = 7.0
@@ -51,8 +50,7 @@ class _ReadWriteLock:
 class WriteQueue:
     """Gives a key to one request that writes it, or to any number of requests that only check it."""
 
-    def __init__(self, pauses: Pauses) -> None:
-        self._pauses = pauses
+    def __init__(self) -> None:
         self._locks: WeakValueDictionary[str, _ReadWriteLock] = WeakValueDictionary()
         self._is_failing = False
         """True if the most recent write failed because kvstore was unavailable."""
@@ -72,7 +70,6 @@ class WriteQueue:
                         await stack.enter_async_context(lock.exclusive() if key in written else lock.shared())
                     if self._is_failing and now() - arrival > OUTAGE_QUEUE_S:
                         raise GatewayError(500, message)
-                    await self._pauses.wait(ordered)
             except TimeoutError:
                 raise GatewayError(500, message) from None
             try:

@@ -8,20 +8,18 @@ unknown outcome is neither repeated nor reported as a failed condition.
 from __future__ import annotations
 
 import asyncio
-import os.path
 import random
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import pairwise
 
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import ConditionFailed, TooLarge
 from kvstore.tools.consul.errors import GatewayError
+from kvstore.tools.consul.store import legacy_listings
 from kvstore.tools.consul.store.entries import SESSION_ID, KeyEntry
 from kvstore.tools.consul.store.operations import WRITE_VERBS, Draft, Operation
-from kvstore.tools.consul.store.pauses import Pauses
 from kvstore.tools.consul.store.sessions import Sessions, decode_session
 from kvstore.tools.consul.store.state_keys import StateKeys
 from kvstore.tools.consul.store.write_queue import WriteQueue
@@ -33,26 +31,24 @@ BACKOFF_S_MAX = 0.02
 """The longest random pause after a conflict with another gateway or client."""
 KEYS_PER_RELEASE = 25
 """How many keys of ended sessions one transaction releases. Each takes up to 3 of a transaction's 100 writes."""
-MARKER_TTL_S = 120.0
-"""How long a transaction marker exists. It must outlast a listing, which reads the markers at its start and end."""
 
 
 class Writer:
     """Changes keys according to Consul's rules."""
 
-    def __init__(self, client: AsyncClient, keys: StateKeys, sessions: Sessions, pauses: Pauses) -> None:
+    def __init__(self, client: AsyncClient, keys: StateKeys, sessions: Sessions) -> None:
         self._client = client
         self._keys = keys
         self._sessions = sessions
         self._random = random.Random()
-        self._queue = WriteQueue(pauses)
+        self._queue = WriteQueue()
 
     async def run(self, operations: Sequence[Operation]) -> Draft:
         """Apply all operations atomically, or none if the result has failures."""
-        keys = {operation.key for operation in operations}
+        keys = {operation.key for operation in operations if operation.key}
         for key in keys:
             self._keys.refuse_reserved(key)
-        written = {operation.key for operation in operations if operation.verb in WRITE_VERBS}
+        written = keys & {operation.key for operation in operations if operation.verb in WRITE_VERBS}
         locks = [operation for operation in operations if operation.verb == "lock"]
         delay_keys = {self._keys.lock_delay(lock.key): lock.key for lock in locks}
         session_keys = self._session_keys(operations)
@@ -62,7 +58,7 @@ class Writer:
         deadline = asyncio.get_running_loop().time() + RETRY_S
         async with self._queue.turn(written, keys, deadline):
             while True:
-                found = await read_atomically(self._client, keys) if is_atomic else {}
+                found = await _read_atomically(self._client, keys) if is_atomic else {}
                 found |= await self._client.get_many(state_keys if is_atomic else [*keys, *state_keys])
                 stored = {key: found[key] for key in keys if key in found}
                 sessions = [session for key in session_keys if (session := decode_session(found.get(key)))]
@@ -128,7 +124,7 @@ class Writer:
         """Write the draft's changes, and fill in the indexes of its results."""
         writes = [write for key in draft.changed for write in self._writes_of(key, draft, stored)]
         if any((key in stored) != (key in draft.entries) for key in draft.changed):
-            writes += self._markers(draft.changed)
+            writes += legacy_listings.markers(self._keys, draft.changed)
         match writes, conditions:  # A conditional write is several times faster than a transaction.
             case [Put(key, value, content_type=content_type)], [_]:
                 written = [await self._client.put(key, value, content_type=content_type, if_match=stored.get(key))]
@@ -156,22 +152,13 @@ class Writer:
         if new_holder not in ("", old_holder):
             yield Put(self._keys.held_key(new_holder, key), key)
 
-    def _markers(self, changed: Iterable[str]) -> list[Put]:
-        """Return markers such that a listing finds one if at least two of the changed keys have the listed prefix.
-
-        A marker is needed only for the longest common prefixes, so there is at most one marker for every two keys.
-        """
-        paths = {os.path.commonprefix(pair): pair[0] for pair in pairwise(sorted(changed))}  # noqa: RUF071
-        longest = [path for path in paths if not any(other != path and other.startswith(path) for other in paths)]
-        return [Put(self._keys.transaction_marker(path, paths[path]), b"", ttl=MARKER_TTL_S) for path in longest]
-
     async def _back_off(self, deadline: float) -> None:
         if asyncio.get_running_loop().time() >= deadline:
             raise GatewayError(500, "Timeout: other clients kept changing the request's keys. Nothing was written.")
         await asyncio.sleep(self._random.uniform(0, BACKOFF_S_MAX))
 
 
-async def read_atomically(client: AsyncClient, keys: Collection[str]) -> dict[str, Value]:
+async def _read_atomically(client: AsyncClient, keys: Collection[str]) -> dict[str, Value]:
     """Return the values that the keys had at one moment. Keys that did not exist are left out."""
     values = await client.txn([Get(key) for key in keys]) if len(keys) > 1 else [await client.get(key) for key in keys]
     return {value.key: value for value in values if value is not None}

@@ -96,15 +96,6 @@ def tree_verbs_get_501(exchange: Exchange) -> bool:
 
 
 @tolerated
-def options_method_is_not_allowed(exchange: Exchange) -> bool:
-    """Consul responds to OPTIONS with the allowed methods, and lists OPTIONS among them."""
-    if exchange.step.kind == "wrong method":
-        exchange.consul.headers["allow"] = exchange.consul.headers["allow"].removeprefix("OPTIONS,")
-        return True
-    return exchange.accept("options", (200,), 405, b"method OPTIONS not allowed")
-
-
-@tolerated
 def redirect_has_a_plain_text_body(exchange: Exchange) -> bool:
     """Consul sends a link in HTML, or no body. The Location header must be equal."""
     if not exchange.consul.status == exchange.gateway.status == 301:
@@ -198,14 +189,3 @@ def failed_index_check_cannot_name_an_uncommitted_index(exchange: Exchange) -> b
                 consul["What"] = consul["What"].replace(f"index {index[1]} !=", "index (this transaction) !=")
                 is_found = True
     return is_found
-
-
-@tolerated
-def missing_key_name_in_txn_hides_a_lock_delay(exchange: Exchange) -> bool:
-    """If an operation has no key, the gateway reads nothing, so it does not report lock-delays as further errors."""
-    errors = errors_of(exchange.consul)
-    missing = [error for error in errors if error["What"] == "Must provide key"]
-    delayed = [error for error in errors if error["What"].endswith("due to lock delay")]
-    if missing and delayed:
-        errors[:] = [error for error in errors if error not in delayed]
-    return bool(missing and delayed)

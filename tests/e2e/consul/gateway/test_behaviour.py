@@ -114,7 +114,9 @@ def test_a_session_lives_twice_its_ttl_plus_the_allowance_that_its_lock_delay_le
 def test_vaults_registration_is_accepted_with_one_warning(gateway):
     service, check = "vault:10.0.0.1:8200", "vault:10.0.0.1:8200:vault-sealed-check"
     requests = [("service/register", {"ID": service}), ("check/register", {"ID": check})]
-    requests += [(path, None) for path in (f"check/fail/{check}", f"check/pass/{check}", f"service/deregister/{service}")]
+    requests += [
+        (path, None) for path in (f"check/fail/{check}", f"check/pass/{check}", f"service/deregister/{service}")
+    ]
     assert {gateway.send("PUT", f"agent/{path}", body).status for path, body in requests} == {200}
     assert gateway.log().count("disable_registration") == 1
 
@@ -187,19 +189,20 @@ def test_concurrent_writers_on_two_gateways_lose_no_update(gateway, other_gatewa
     assert gateway.get(f"kv/{key}?raw").body == b"30"
 
 
-@pytest.mark.parametrize("writer", quick_first(1, ["move", "update", "native update"]))
-def test_a_listing_never_shows_half_of_a_transaction(gateway, other_gateway, client, threads, folder, writer):
-    """The two keys are on different pages of the listing. A move deletes one of them and creates the other."""
+@pytest.mark.quick_on("file")
+@pytest.mark.parametrize("writer", quick_first(1, ["native move", "move", "update"]))
+def test_a_listing_never_shows_half_of_a_transaction(endpoints, other_gateway, client, threads, folder, writer):
+    """The two keys are on different pages, around the state keys. A move deletes one and creates the other."""
     first, last = f"{folder}a", f"{folder}z"
     client.put_many({f"{folder}m{number}": "" for number in range(120)})
-    client.put_many({first: "0"} if writer == "move" else {first: "0", last: "0"})
+    client.put_many({first: "0", last: "0"} if writer == "update" else {first: "0"})
     stop = threading.Event()
 
     def write() -> None:
         for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count(1)):
             old, new = (first, last) if number % 2 else (last, first)
-            if writer == "native update":
-                client.txn([Put(first, str(number)), Put(last, str(number))])
+            if writer == "native move":  # The third key makes every listing differ from the one before.
+                client.txn([Delete(old), Put(new, str(number)), Put(f"{folder}n{number}", "")])
             else:
                 change = step("delete", old) if writer == "move" else step("set", old, b"%d" % number)
                 other_gateway.put("txn", [change, step("set", new, b"%d" % number)])
@@ -207,12 +210,14 @@ def test_a_listing_never_shows_half_of_a_transaction(gateway, other_gateway, cli
     writing = threads.submit(write)
     seen = set()
     try:
-        while len(seen) < 5 and not writing.done():
-            listing = gateway.get(f"kv/{folder}?recurse")
-            values = [entry["Value"] for entry in listing.json() if entry["Key"] in (first, last)]
-            assert len(values) == (1 if writer == "move" else 2)
-            assert len(set(values)) == 1
-            seen.add(values[0])
+        with GatewayProcess(endpoints, "--state-prefix", f"{folder}state/") as gateway:
+            gateway.new_session()
+            while len(seen) < 5 and not writing.done():
+                listing = gateway.get(f"kv/{folder}?recurse")
+                values = [entry["Value"] for entry in listing.json() if entry["Key"] in (first, last)]
+                assert len(values) == (2 if writer == "update" else 1)
+                assert len(set(values)) == 1
+                seen.add(values[0])
     finally:
         stop.set()
     writing.result()
@@ -232,6 +237,9 @@ def test_callers_can_neither_see_nor_change_the_state_keys(endpoints, client, fo
             gateway.put(f"kv/{folder}{key}")
         for query in ("keys", "keys&separator=/"):
             assert gateway.get(f"kv/{folder}?{query}").json() == [f"{folder}a", f"{folder}z"]
+        client.put_many({f"{folder}m/{name}": "" for name in "az"})
+        assert gateway.get(f"kv/{folder}?keys&separator=/").json() == [f"{folder}a", f"{folder}m/", f"{folder}z"]
+        assert gateway.get(f"kv/{folder}m/?keys&separator=/").json() == [f"{folder}m/a", f"{folder}m/z"]
         requests = [(method, f"kv/{state}sessions/{session}", None) for method in ("GET", "PUT", "DELETE")]
         requests += [("DELETE", f"kv/{state}?recurse", None), ("PUT", "txn", [step("delete", f"{state}x")])]
         assert {gateway.send(*request).status for request in requests} == {403}

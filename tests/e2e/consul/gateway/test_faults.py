@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import http.client
-import socket
-import socketserver
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 
 import kvstore
+from tests.e2e.consul.gateway.relay import relay_that_loses_responses
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.consul_gateway import GatewayProcess
@@ -126,36 +125,6 @@ def test_stale_reads_work_with_an_offline_token_at_a_site_that_is_cut_off(tmp_pa
                 assert found == expected
         (cluster.resume if fault == "hang" else cluster.restart)("n2")
         wait_until(lambda: knows_leader(running, paths[0]), "stale reads are strong again")
-
-
-@contextmanager
-def relay_that_loses_responses(node: str, should_lose):
-    """Relay connections to a node, and close one instead of responding if `should_lose(request)` is true."""
-
-    class Handler(socketserver.BaseRequestHandler):
-        def handle(self):
-            host, port = node.split(":")
-            is_lost = threading.Event()
-            with socket.create_connection((host, int(port))) as upstream, suppress(OSError):
-                threading.Thread(target=self.forward_requests, args=(upstream, is_lost), daemon=True).start()
-                while (data := upstream.recv(1 << 16)) and not is_lost.is_set():
-                    self.request.sendall(data)
-                self.request.shutdown(socket.SHUT_RDWR)
-
-        def forward_requests(self, upstream, is_lost):
-            with suppress(OSError):
-                while data := self.request.recv(1 << 16):
-                    if should_lose(data):
-                        is_lost.set()
-                    upstream.sendall(data)
-                upstream.shutdown(socket.SHUT_RDWR)
-
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        try:
-            yield f"http://127.0.0.1:{server.server_address[1]}"
-        finally:
-            server.shutdown()
 
 
 def test_a_write_whose_response_is_lost_is_never_reported_as_false(tmp_path):

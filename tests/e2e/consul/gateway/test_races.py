@@ -15,7 +15,6 @@ from kvstore.tools.consul.http.queries import Queries, Query, Result
 from kvstore.tools.consul.http.watches import Scope, Watches
 from kvstore.tools.consul.store import write_queue
 from kvstore.tools.consul.store.operations import Operation
-from kvstore.tools.consul.store.pauses import Pauses
 from kvstore.tools.consul.store.quorum import Quorum
 from kvstore.tools.consul.store.reader import Reader
 from kvstore.tools.consul.store.sessions import Session, Sessions
@@ -28,7 +27,10 @@ OTHER_SESSION = Session(KEYS.new_session_id(), "", "node", "release", 0, "", 0, 
 
 
 class ClientWithGaps:
-    """A real client that lets a test act before a transaction, and between the two halves of a listing of `app/`."""
+    """A real client that lets a test act before a transaction, and between the two halves of a listing of `app/`.
+
+    Like the nodes of an older release, it has no snapshot listings.
+    """
 
     def __init__(self, client):
         self._client = client
@@ -41,7 +43,9 @@ class ClientWithGaps:
         await self.before_txn()
         return await self._client.txn(*arguments)
 
-    async def list(self, prefix, **options):
+    async def list(self, prefix, snapshot=False, **options):
+        if snapshot:
+            raise kvstore.Unsupported("no snapshots")
         if prefix != "app/":
             async for entry in self._client.list(prefix, **options):
                 yield entry
@@ -61,10 +65,10 @@ async def client(tmp_path):
 def new_gateway(client):
     """Return the parts of a gateway that work on the store."""
     client = ClientWithGaps(client)
-    sessions, pauses = Sessions(client, KEYS, 0), Pauses(client, KEYS)
-    writer = Writer(client, KEYS, sessions, pauses)
-    reader = Reader(client, KEYS, sessions, writer, pauses)
-    return SimpleNamespace(client=client, sessions=sessions, pauses=pauses, writer=writer, reader=reader)
+    sessions = Sessions(client, KEYS, 0)
+    writer = Writer(client, KEYS, sessions)
+    reader = Reader(client, KEYS, sessions, writer)
+    return SimpleNamespace(client=client, sessions=sessions, writer=writer, reader=reader)
 
 
 @pytest.mark.parametrize("rival", ["end of the session", "lock-delay", "other holder"])
@@ -126,7 +130,7 @@ async def test_a_late_release_of_an_ended_session_does_not_remove_the_next_holde
     assert (await other.reader.get("lock", "strong")).session == OTHER_SESSION.id
 
 
-async def test_a_listing_notices_transactions_that_hide_a_key_from_two_listings_in_a_row(client):
+async def test_without_snapshots_a_listing_notices_transactions_that_hide_a_key_twice_in_a_row(client):
     gateway, other = new_gateway(client), new_gateway(client)
     await client.put("app/z", "")
     moves = iter([("app/z", "app/a"), ("app/a", "app/z")] * 2)
@@ -139,53 +143,12 @@ async def test_a_listing_notices_transactions_that_hide_a_key_from_two_listings_
     assert [entry.key for entry in await gateway.reader.listing("app/", "", True, "strong")] == ["app/z"]
 
 
-async def test_a_listing_succeeds_although_a_client_updates_other_keys_during_every_attempt(client):
+async def test_without_snapshots_a_listing_of_changing_keys_asks_for_an_upgrade(client, monkeypatch):
+    monkeypatch.setattr("kvstore.tools.consul.store.reader.RETRY_S", 0)
     gateway = new_gateway(client)
-    await client.put_many({f"app/{side}{number}": "0" for side in "az" for number in range(50)})
-    numbers = itertools.count(1)
-
-    async def update_a_pair():
-        number = next(numbers)
-        assert number < 20, "the listing does not finish"
-        await client.txn([kvstore.Put(f"app/{side}{number}", "1") for side in "az"])
-
-    gateway.client.within_listing = update_a_pair
-    values = [entry.value for entry in await gateway.reader.listing("app/", "", True, "strong")]
-    assert (len(values), values[:50]) == (100, values[50:])
-
-
-async def test_a_listing_that_keeps_seeing_new_keys_announces_a_pause_and_ends_it(client):
-    gateway = new_gateway(client)
-    numbers, announced = itertools.count(), []
-
-    async def create_until_paused():
-        announced.extend([entry.text async for entry in client.list(KEYS.pauses, values=True)])
-        if not announced:
-            await client.put(f"app/{next(numbers)}", "")
-
-    gateway.client.put = lambda key, value, ttl: client.put(key, value)  # Only the listing can end the pause.
-    gateway.client.within_listing = create_until_paused
-    assert len(await gateway.reader.listing("app/", "", False, "strong")) == next(numbers)
-    assert (set(announced), await client.count(KEYS.pauses)) == ({"app/"}, 0)
-
-
-async def test_a_write_waits_for_the_pause_of_another_gateway(client, monkeypatch):
-    monkeypatch.setattr("kvstore.tools.consul.store.pauses.PAUSE_S_MAX", 3600)
-    gateway = new_gateway(client)
-    following = asyncio.ensure_future(gateway.pauses.follow())
-    while True:  # The announcement is repeated, because the gateway's watch may not be open yet.
-        await client.put("_consul/pauses/id", "app/")
-        waiting = asyncio.ensure_future(gateway.pauses.wait(["app/a"]))
-        await asyncio.sleep(0)
-        if not waiting.done():
-            break
-    writing = asyncio.ensure_future(gateway.writer.run([Operation("set", "app/a")]))
-    for number in range(3):
-        await gateway.writer.run([Operation("set", f"elsewhere/{number}")])
-    assert not writing.done()
-    await client.delete("_consul/pauses/id")
-    await writing
-    following.cancel()
+    gateway.client.within_listing = lambda: client.incr("app/counter")
+    with pytest.raises(GatewayError, match="Upgrade all nodes"):
+        await gateway.reader.listing("app/", "", True, "strong")
 
 
 async def test_queued_writes_fail_together_during_an_outage(client, monkeypatch):
