@@ -30,9 +30,12 @@ BACKOFF = BackoffSchedule(first_s=0.002, max_s=0.5, jitter=(0.5, 1.0))
 """The pauses before a listing starts again. The first is short, because one restart is normal on a busy prefix."""
 
 
-def gone_error(reason: str) -> ConditionFailed:
-    """Return the error with which a store makes a snapshot listing start again."""
-    return ConditionFailed(reason, code=GONE)
+def gone_error(reason: str, limit: int | None = None) -> ConditionFailed:
+    """Return the error with which a store makes a snapshot listing start again.
+
+    `limit` is set if the snapshot was lost only because its range exceeds that limit.
+    """
+    return ConditionFailed(reason, code=GONE, limit=limit)
 
 
 def require_strong(consistency: str | None) -> None:
@@ -45,7 +48,7 @@ async def read(store: Store, options: CallOptions, read_pages: Callable[[CallOpt
     """Call `read_pages` with options that make all its pages show one moment, and return its result.
 
     If the store loses the snapshot, `read_pages` is called again, and must discard the pages of the earlier call.
-    Raise ReadTimedOut if that still happens one timeout after the first restart.
+    Raise ReadTimedOut or TooLarge if that still happens one timeout after the first restart.
     """
     timeout_s = store.timeout_s if options.timeout_s is None else options.timeout_s
     deadline_s = math.inf
@@ -63,10 +66,7 @@ async def read(store: Store, options: CallOptions, read_pages: Callable[[CallOpt
                 raise
             deadline_s = min(deadline_s, waits.now_s() + timeout_s)
             if waits.now_s() + pause_s > deadline_s:
-                raise ReadTimedOut(
-                    f"Timeout: the snapshot listing had to start again for {timeout_s:g} s, and did not finish. "
-                    f"Try again with a longer timeout or a narrower prefix. The last reason was: {error}"
-                ) from error
+                raise _final_error(error, timeout_s) from error
             restart = str(error.fields.get("restart") or "")
             await waits.sleep(BACKOFF.with_jitter(pause_s, random.uniform))
             pause_s = BACKOFF.next_delay_s(pause_s)
@@ -134,6 +134,16 @@ async def scan(
                 return options.snapshot.last_version
 
     return await read(store, options, read_pages)
+
+
+def _final_error(gone: ConditionFailed, timeout_s: float) -> KvstoreError:
+    if (limit := gone.fields.get("limit")) is not None:
+        detail = f"Range too large for a snapshot. {gone} Use a narrower prefix, or stop the writers."
+        return TooLarge(detail, limit=limit)
+    return ReadTimedOut(
+        f"Timeout: the snapshot listing had to start again for {timeout_s:g} s, and did not finish. "
+        f"Try again with a longer timeout or a narrower prefix. The last reason was: {gone}"
+    )
 
 
 async def _release(snapshot: Snapshot) -> None:

@@ -35,7 +35,8 @@ def join(snapshot: Snapshot, first_page_id: str, file: ReadTransaction, wall_ms:
     if first_page_id not in ("", current_id):
         raise snapshots.gone_error(
             "The file changed during the listing. While a file is being written, a snapshot can have at most "
-            f"{ROWS_MAX:,} keys and {VALUE_BYTES_MAX >> 20} MiB of values."
+            f"{ROWS_MAX:,} keys and {VALUE_BYTES_MAX >> 20} MiB of values.",
+            None if file.expired(now_ms, 1) else ROWS_MAX,  # Many expired keys also end a page, but only once.
         )
     snapshot.id = current_id
     snapshot.last_version = version

@@ -17,28 +17,31 @@ ACCOUNTS = 1_100
 """More keys than fit into one page."""
 
 
-def test_listing_that_always_loses_its_snapshot_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_of_several_transactions_is_too_large_while_a_file_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvstore.backends.file.snapshots.ROWS_MAX", 1)
     with kvstore.open(tmp_path / "app.db") as db, ThreadPoolExecutor(1) as pool:
         db.put_many({"a": "", "b": ""})
-        with pytest.raises(kvstore.ReadTimedOut, match=r"narrower prefix.*The file changed"):
+        with pytest.raises(kvstore.TooLarge, match=r"The file changed.*narrower prefix"):
             db.count(snapshot=True, timeout=0.1, progress=lambda _: pool.submit(db.put, "a", "").result())
+        assert db.count(snapshot=True) == 2
 
 
 @pytest.mark.cluster
 @pytest.mark.extended
-def test_count_starts_again_after_etcd_has_compacted_its_revision(tmp_path: Path) -> None:
+def test_count_starts_again_after_a_compaction_until_its_timeout(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1) as etcd, kvstore.connect(etcd.address, timeout=30) as db:
         db.put_many({f"k{number}": "" for number in range(ACCOUNTS)})
-        totals = []
+        compactions = []
 
-        def compact_once(total: int) -> None:
-            if not totals:
-                revision = etcd.call("kv/put", key="aw==", value="")["header"]["revision"]  # The key is "k".
-                etcd.call("kv/compaction", revision=revision)
-            totals.append(total)
+        def compact(_: int) -> None:
+            revision = etcd.call("kv/put", key="aw==", value="")["header"]["revision"]  # The key is "k".
+            compactions.append(etcd.call("kv/compaction", revision=revision))
 
-        assert db.count("k", snapshot=True, progress=compact_once) == ACCOUNTS + 1
+        assert db.count("k", snapshot=True, progress=lambda total: compactions or compact(total)) == ACCOUNTS + 1
+        with pytest.raises(kvstore.ReadTimedOut, match=r"had to start again.*has compacted"):
+            db.count("k", snapshot=True, progress=compact, timeout=3)
 
 
 @pytest.mark.cluster
