@@ -80,7 +80,7 @@ async def _fetch(
             if not snapshot_id:
                 raise KeyError("snapshot")
             snapshot.id = snapshot_id
-            query = {name: text for name, text in request.query.items() if name == "prefix"}
+            query = {name: text for name, text in request.query.items() if name in ("prefix", "consistency")}
             release = Request("GET", COUNT, {**query, "snapshot": snapshot_id, "release": "true"})
             snapshot.release = partial(nodes.send, release, min(timeout_s, RELEASE_TIMEOUT_S))
         return result

@@ -19,7 +19,7 @@ from kvstore.storage.sqlite.rows import SIZE, SqlRow
 from kvstore.values import ListPage
 
 ROWS_MAX = 100_000
-"""The most keys that one transaction reads. Writers wait for it, for a few tenths of a second."""
+"""The most keys that one transaction reads. Writers wait for it, for up to about half a second."""
 VALUE_BYTES_MAX = 64 << 20
 """The size of the values after which a transaction ends, for the same reason."""
 

@@ -23,7 +23,7 @@ HOP_BY_HOP_HEADERS = {"content-length", "transfer-encoding", "connection", "host
 BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
-    "lost-event", "late-event", "older-version", "no-snapshots", "plain-listing",
+    "lost-event", "late-event", "older-version", "no-snapshots", "older-member", "plain-listing",
 )  # fmt: skip
 
 
@@ -81,6 +81,9 @@ class FaultyNode:
         if "snapshot" in request.query and self._bug == "no-snapshots":
             problem = {"code": "bad-parameter", "parameter": "snapshot", "detail": "Unknown parameter."}
             return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}bad-parameter", **problem}, status=400)
+        if "snapshot" in request.query and self._bug == "older-member":
+            problem = {"code": "not-yet-supported", "detail": "Not supported yet."}
+            return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}not-yet-supported", **problem}, status=503)
         if "snapshot" in request.query and self._bug == "plain-listing":
             return await self._list_without_snapshot(request)
         if request.path.startswith("/v1/incr/") and self._injects("double-increment"):

@@ -117,11 +117,12 @@ def test_workloads_that_an_older_node_does_not_support_are_skipped(node: Cluster
 
 
 @pytest.mark.extended
-def test_snapshot_workload_is_skipped_if_a_node_has_no_snapshots(node: ClusterHarness, tmp_path: Path) -> None:
-    with FaultyNode(node.url("n1"), "no-snapshots") as older:
+@pytest.mark.parametrize("bug", ["no-snapshots", "older-member"])
+def test_snapshot_workload_is_skipped_without_snapshots(node: ClusterHarness, tmp_path: Path, bug: str) -> None:
+    with FaultyNode(node.url("n1"), bug) as older:
         result = verify(older.url, tmp_path, "register,snapshot", "0.3s")
     assert result.code == ExitCode.DONE, result.err
-    assert "skipped snapshot: not supported by the store (Unsupported listing option snapshot" in result.err
+    assert "skipped snapshot: not supported by the store" in result.err
 
 
 def test_correct_node_is_valid_and_the_run_deletes_its_keys(node: ClusterHarness, tmp_path: Path) -> None:
