@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -115,7 +116,7 @@ class SnapshotListings:
         Raises SnapshotGone if no attempt succeeds in time, ListingTooLarge or OlderMembers.
         """
         listing = _Listing(ranges, request, self._now_s() + request.timeout_s, self._context.ballots.now_ms())
-        await self._require_support()
+        await self._require_support(request.timeout_s / 2)
         if not self._context.peer_health.is_clock_right:
             return ReplicasUnavailable(request.needed, 0, (), CLOCK_WRONG)
         keys = KeySet(ranges)
@@ -185,14 +186,14 @@ class SnapshotListings:
         """Take a snapshot while writes are held. Return None if the range has not stopped changing in time."""
         async with self._hold(listing) as end_s:
             while isinstance(snapshot := await self._mark_and_seal(listing), ListingSnapshot):
-                if await self._is_sealed(listing, snapshot, end_s):
+                if await self._is_sealed(listing, snapshot):
                     break
                 self.drop(snapshot)
                 if self._now_s() >= end_s:
                     return None
             return snapshot
 
-    async def _is_sealed(self, listing: _Listing, snapshot: ListingSnapshot, hold_end_s: float) -> bool:
+    async def _is_sealed(self, listing: _Listing, snapshot: ListingSnapshot) -> bool:
         """Wait for the seals, and remove the replicas that have no vote. Return True if a quorum remains."""
         topology = self._topology()
         needed = adjusted_quorum_size(Level.STRONG, topology.n, listing.request.needed)
@@ -201,7 +202,7 @@ class SnapshotListings:
             return votes_below_quorum(topology, _acknowledged(replies), needed) is None
 
         requests = dict.fromkeys(snapshot.node_ids, SealRange(snapshot.name, snapshot.expiry_ms))
-        timeout_s = max(hold_end_s - self._now_s(), self._hold_length_s(listing) / 2)
+        timeout_s = min(self._hold_length_s(listing), listing.deadline_s - self._now_s())
         replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=has_quorum, stragglers_s=STRAGGLERS_S
         )
@@ -240,18 +241,25 @@ class SnapshotListings:
 
         If there are any, settle them and return None. The snapshot stays open only if the page has a cursor.
         """
-        check = self._services.tasks.spawn(self._find_undecided(listing, snapshot), "check a snapshot listing")
+        start_check = partial(self._services.tasks.spawn, name="check a snapshot listing")
+        is_count = not listing.request.limit  # The first page of a count reaches as far as the check would.
+        check = None if is_count else start_check(self._find_undecided(listing, snapshot))
         is_open = False
         try:
             page = await read_page(snapshot, listing.deadline_s - self._now_s())
             if isinstance(page, TimedOut | NodeOverloaded) or (isinstance(page, ListOk) and page.next_after is None):
                 return page
-            undecided = await check
+            undecided: dict[bytes, int] | None = {}
+            if check is not None or not isinstance(page, ListOk):
+                check = check or start_check(self._find_undecided(listing, snapshot))
+                await asyncio.wait([check], timeout=listing.deadline_s - self._now_s())
+                undecided = check.result() if check.done() else None
             if isinstance(page, ListOk) and undecided == {}:
                 is_open = True
                 return replace(page, snapshot_id=snapshot.id)
         finally:
-            check.cancel()
+            if check is not None:
+                check.cancel()
             if not is_open:
                 self.drop(snapshot)
         if snapshot.is_too_large:
@@ -282,12 +290,12 @@ class SnapshotListings:
 
     # -- members -----------------------------------------------------------------------------------------------------
 
-    async def _require_support(self) -> None:
+    async def _require_support(self, timeout_s: float) -> None:
         """Raise OlderMembers if a member runs a release that would ignore holds."""
         protocols = self._context.peer_health.protocols
         topology = self._topology()
         alive = set(filter(self._context.transport.is_alive, topology.by_node_id))
-        await poll_until(lambda: protocols.keys() >= alive, PROTOCOL_WAIT_S)
+        await poll_until(lambda: protocols.keys() >= alive, min(PROTOCOL_WAIT_S, timeout_s))
         known = {node_id: protocols[node_id] for node_id in topology.by_node_id if node_id in protocols}
         if older := [node_id for node_id, protocol in known.items() if protocol < LISTING_SNAPSHOT_PROTOCOL]:
             raise OlderMembers(", ".join(topology.names(older)))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -30,7 +31,7 @@ from kvstore.cluster.snapshots.preimages import generation_of
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, ReplicaState
 
 MARKS_MAX = 512
 """The most snapshot listings that may be open on a replica. Each one slows down the writes to its range a little."""
@@ -40,6 +41,10 @@ SAVED_BYTES_MAX = 64 << 20
 """The memory limit for the preimages of one listing. All listings together may use twice as much."""
 KEY_OVERHEAD_BYTES = 250
 """The memory that a preimage takes besides its key and value."""
+PURGED_KEYS_AT_ONCE = 32
+"""How many rows are loaded at once before a purge deletes them. An expired value may be large."""
+DROPPED_NAMES_MAX = 4_096
+"""How many dropped snapshots a replica remembers, so that a delayed or duplicated mark cannot open one again."""
 _GONE = MarkRefused(MarkRefusal.GONE)
 
 
@@ -72,6 +77,7 @@ class RangeMarks:
         self._marks: dict[str, _Mark] = {}
         self._marked: KeySet | None = None
         """The union of all marked ranges, or None if it must be computed again."""
+        self._dropped: dict[str, None] = {}
         self._sweeper: asyncio.Task[None] | None = None
         self.saved_bytes = 0
         self._states.before_purge = self._save_before_purge
@@ -100,8 +106,8 @@ class RangeMarks:
         services = self._services
         if reason := services.health.read_rejection():
             return Unhealthy(reason)
-        # A duplicate may arrive after the first mark was dropped. Nobody can read it, as the listing has ended.
-        if request.epoch != services.topology().epoch or request.snapshot in self._marks:
+        is_duplicate = request.snapshot in self._marks or request.snapshot in self._dropped
+        if is_duplicate or request.epoch != services.topology().epoch:
             return _GONE
         if len(self._marks) >= MARKS_MAX:
             return MarkRefused(MarkRefusal.TOO_MANY)
@@ -132,9 +138,7 @@ class RangeMarks:
     # -- saving preimages --------------------------------------------------------------------------------------------
 
     def _on_changes(self, changes: Iterable[tuple[bytes, Record | None, object]]) -> None:
-        if self._marked is None:
-            self._marked = KeySet(keys for mark in self._marks.values() for keys in mark.ranges)
-        marked = self._marked
+        marked = self._marked_keys()
         if not (preimages := [(key, before) for key, before, _ in changes if key in marked]):
             return
         for mark in self._marks.values():
@@ -146,23 +150,24 @@ class RangeMarks:
     async def _save_before_purge(self, ballots: Mapping[bytes, int]) -> None:
         """Save the rows that a purge is about to delete, except those that were already purgeable at the mark."""
         partition_of = self._services.trees.partition_of
-        for mark in list(self._marks.values()):
-            keys = [
-                key
-                for key, ballot in ballots.items()
-                if key in mark.keys and ballot > mark.watermarks.get(partition_of(key), NONE)
-            ]
-            # One row at a time, because an expired value may be large.
-            for key in keys:
-                if mark.refusal is None and key not in mark.preimages:
-                    try:
-                        state = (await self._services.engine.load([key]))[key]
-                    except StorageError:
-                        state = None
-                    if state is None or isinstance(state, CorruptState):
-                        self._free(mark, _GONE)
-                    else:
-                        self._save(mark, [(key, state.record)])
+        marked = self._marked_keys()
+        keys = [key for key in ballots if key in marked]
+        for start in range(0, len(keys), PURGED_KEYS_AT_ONCE):
+            chunk = {key: partition_of(key) for key in keys[start : start + PURGED_KEYS_AT_ONCE]}
+            states: Mapping[bytes, ReplicaState | CorruptState] = {}
+            with suppress(StorageError):
+                states = await self._services.engine.load(list(chunk))
+            records = {key: state.record for key, state in states.items() if isinstance(state, ReplicaState)}
+            for mark in self._marks.values():
+                needed = [key for key, at in chunk.items() if ballots[key] > mark.watermarks.get(at, NONE)]
+                if any(key in mark.keys and key not in records for key in needed):
+                    self._free(mark, _GONE)
+                self._save(mark, ((key, records.get(key)) for key in needed))
+
+    def _marked_keys(self) -> KeySet:
+        if self._marked is None:
+            self._marked = KeySet(keys for mark in self._marks.values() for keys in mark.ranges)
+        return self._marked
 
     def _save(self, mark: _Mark, preimages: Iterable[tuple[bytes, Record | None]]) -> None:
         if mark.refusal is not None:
@@ -225,6 +230,9 @@ class RangeMarks:
         mark.refusal = mark.refusal or refusal
 
     def _drop(self, name: str) -> None:
+        self._dropped[name] = None
+        if len(self._dropped) > DROPPED_NAMES_MAX:
+            del self._dropped[next(iter(self._dropped))]
         if (mark := self._marks.pop(name, None)) is not None:
             self._free(mark, _GONE)
             self._marked = None

@@ -18,6 +18,7 @@ from unittest.mock import patch
 
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
+from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
@@ -39,6 +40,7 @@ from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import NONE
 from tests.simulation import coordinator_failures, mutant_patches, scenarios, weak_races
@@ -138,6 +140,7 @@ _TRANSACTIONS = replace(
 )
 _REQUEST_IDS = replace(ROUGH, request_ids=1.0)
 _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
+_SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
 
 
 MUTANTS = (
@@ -582,6 +585,28 @@ MUTANTS = (
         "A listing shows a value that was never chosen, or one that has been replaced.",
         lambda: [patch("kvstore.storage.ranges.digest_of", lambda key, ballot: (1, 1))],
         replace(DUELING_PROPOSERS, listings=3.0),
+    ),
+    Mutant(
+        "listing-not-sealed",
+        "A replica has no vote in a snapshot listing if the range changed between its mark and the seal.",
+        "A listing shows a write without an earlier write of another key.",
+        lambda: [patch.object(RangeMarks, "_on_changes", mutant_patches.save_without_seal)],
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.write_between_the_marks,
+    ),
+    Mutant(
+        "listing-reads-current-records",
+        "The pages of a snapshot listing show the records at the mark.",
+        "A listing shows half of a transfer.",
+        lambda: [patch.object(RangeMarks, "_save", lambda *_: None)],
+        _SNAPSHOT_LISTINGS,
+    ),
+    Mutant(
+        "listing-skips-undecided-keys",
+        "An attempt of a snapshot listing fails if a key has an intent or no majority.",
+        "A listing omits a key that exists.",
+        lambda: [patch.object(KeyLister, "snapshot_block", mutant_patches.block_without_undecided_keys)],
+        replace(_SNAPSHOT_LISTINGS, commit_s=0.02),
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

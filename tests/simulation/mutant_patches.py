@@ -12,6 +12,8 @@ from msgspec import structs
 
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
+from kvstore.cluster.coordination.reading.listing import KeyLister
+from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -35,6 +37,7 @@ from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.transactions.transaction import Propose, Transaction
@@ -260,3 +263,19 @@ def with_new_record(self: TransactionService, request: TransactionRequest, deadl
 def digest_without_tombstones(key: bytes, ballot: int) -> tuple[int, int]:
     """Leave dead records out of the digest of a key range, so that a tombstone looks like a key that never existed."""
     return digest_of(key, ballot) if ballot > 0 else (0, 0)
+
+
+# -- snapshot listings -------------------------------------------------------------------------------------------
+
+_snapshot_block = KeyLister.snapshot_block
+
+
+def save_without_seal(self: RangeMarks, changes: Sequence[tuple[bytes, Record | None, object]]) -> None:
+    for mark in self._marks.values():
+        self._save(mark, [(key, before) for key, before, _ in changes])
+
+
+async def block_without_undecided_keys(self: KeyLister, *arguments: Any) -> Any:
+    if isinstance(block := await _snapshot_block(self, *arguments), MergedBlock):
+        block.undecided = {}
+    return block

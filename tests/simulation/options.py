@@ -60,6 +60,8 @@ class SimulationOptions:
     """Clients that race weak writes against atomic operations (see weak_races.py)."""
     backups: float = 0.0
     """The share of a transaction client's steps that take a backup."""
+    snapshot_listings: float = 0.0
+    """The share of a transaction client's steps that list all keys at one moment."""
     idempotency_keys: float = 0.0
     """The share of transactions that have an idempotency key, and may be retried at any node."""
 
@@ -168,6 +170,7 @@ def draw_options(seed: int) -> SimulationOptions:
         in_order_keys_max=random.choice((1, 3, 12)),
         move_bytes_per_s=options.move_bytes_per_s * 40,  # Each transaction record is one more row to move.
         race_clients=random.choice((0, 1, 2)),
+        snapshot_listings=random.choice((0.0, 0.1, 0.3)),
     )
 
 

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 from functools import partial
+from unittest.mock import patch
 
 from kvstore.cluster.membership.steps import Join, Replace, SetReplicas
 from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.model.changes import FORCED_READ_BACK
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany
+from kvstore.cluster.protocol.messages.snapshots import MarkRange
 from kvstore.cluster.rebalancing.stream import STREAMED
 from kvstore.cluster.runtime.tasks import poll_until
 from tests.simulation.machine import Machine
 from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
+from tests.simulation.snapshot_listings import list_one_moment
 from tests.simulation.world import SimulatedWorld
 
 THREE_NODES = SimulationOptions(spares=1, clients=0, keys=12, partitions=8, timeout_s=8.0)
@@ -154,6 +159,35 @@ async def list_beside_a_partial_delete(world: SimulatedWorld) -> None:
         world.network.isolate(cut_off)
         await asyncio.sleep(WITHIN_S / 5)
         await step(f"without n{cut_off}", missed)
+
+
+async def write_between_the_marks(world: SimulatedWorld) -> None:
+    """Let one replica mark, write two keys in turn, and then let the others mark. One of them misses the first write.
+
+    The majorities of the marks then have the second write without the first. Use SLOW_ANTI_ENTROPY.
+    """
+    operator = Operator(world, "operator", 0)
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    for key in ("k0", "k1"):
+        await operator.write(f"old {key}", 0, key, f"old {key}")
+    await asyncio.sleep(1.0)
+    early, *late = world.topology.replicas_of(b"k0")
+    processes = [world.machines[host].process for host in late]
+    delayed = []
+    with ExitStack() as stack:
+        for process in processes:
+            delay = partial(lambda *call: delayed.append(call), process)
+            stack.enter_context(patch.dict(process.node.dispatcher.handlers, {MarkRange: delay}))
+        listing = asyncio.ensure_future(list_one_moment(operator, "listing"))
+        await asyncio.sleep(0.1)
+        with patch.dict(processes[0].node.dispatcher.handlers, dict.fromkeys((Accept, AcceptMany), lambda *_: None)):
+            await operator.write("new k0", early, "k0", "new k0")
+            await asyncio.sleep(0.01)
+        await operator.write("new k1", early, "k1", "new k1")
+        await asyncio.sleep(0.01)
+    for process, *arguments in delayed:
+        world.loop.call_soon(process.node.on_request, *arguments, context=process.lifetime.context)
+    await listing
 
 
 async def _write_initial_values(world: SimulatedWorld) -> Operator:

@@ -30,6 +30,7 @@ from tests.simulation.clients import SimulatedClient
 from tests.simulation.options import SimulationOptions
 from tests.simulation.runner import run_seed
 from tests.simulation.world import SimulatedWorld
+from tests.support.snapshot_listings import snapshot_page
 
 SITES = SimulationOptions(
     clients=0, partitions=16, duration_s=600.0, delay_s=0.03, commit_s=0.001, anti_entropy_interval_s=20.0
@@ -240,5 +241,19 @@ def test_retry_safe_write_moves_on_before_its_silent_primary_counts_as_down() ->
         site.world.network.isolate(1)
         assert isinstance(await site.put(key, b"second", request_id=site.request_id()), WriteOk)
         assert site.took_s < 0.55
+
+    at_sites(script)
+
+
+@pytest.mark.parametrize("limit", [2, 100])
+def test_snapshot_listing_of_a_quiet_prefix_takes_one_more_round_trip(limit: int) -> None:
+    async def script(site: Site) -> None:
+        for number in range(4):
+            await site.put(f"site/{number}", b"1")
+        await asyncio.sleep(1)
+        request = ListRequest(b"site/", None, limit, True, Level.STRONG, 2, 4.0)
+        page = await site.send(lambda node: snapshot_page(node, request))
+        assert len(page.entries) == min(limit, 4)
+        assert site.took_s < 2 * 3.1 * SITES.delay_s  # A delay has 50% of jitter.
 
     at_sites(script)

@@ -46,6 +46,7 @@ from tests.simulation.history import ClientOperation, Violation
 from tests.simulation.lock_clients import LockClient
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import CONNECTION_BROKEN, ConnectionBroken
+from tests.simulation.snapshot_listings import list_one_moment
 from tests.simulation.transaction_checks import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, SavedBackup, TransactionCall
 
 KeyedOperations = Sequence[tuple[bytes, AtomicOperation]]
@@ -59,6 +60,8 @@ class TransactionClient(SimulatedClient):
     async def run_operation(self, kind: str, process: str) -> None:
         if self.options.backups and self.random.random() < self.options.backups:
             await self.back_up()
+        elif self.options.snapshot_listings and self.random.random() < self.options.snapshot_listings:
+            await list_one_moment(self, process)
         elif self.random.random() < 0.3:
             await super().run_operation(kind, process)
         else:
@@ -91,7 +94,7 @@ class TransactionClient(SimulatedClient):
         ):
 
             def send(node: ClusterNode, request_id: Any) -> Any:
-                return node.transactions.execute(
+                return node.transact(
                     replace(
                         request,
                         operations=[(atomic_operations[0][0], replace(atomic_operations[0][1], request_id=request_id))],
@@ -118,7 +121,7 @@ class TransactionClient(SimulatedClient):
         return call.result or (CONNECTION_BROKEN if call.is_in_doubt else outcomes[-1])
 
     async def _send(self, host: int, request: TransactionRequest, call: TransactionCall) -> Any:
-        outcome = await self.call(host, lambda node: node.transactions.execute(request), request.timeout_s)
+        outcome = await self.call(host, lambda node: node.transact(request), request.timeout_s)
         self.world.trace.note(self.loop.time(), f"{self.name} at n{host} since {call.start:.4f}: {request}: {outcome}")
         if isinstance(outcome, TxnKeyReused):
             raise Violation(f"{self.name} got TxnKeyReused, but no other request used the idempotency key of {request}")

@@ -180,6 +180,8 @@ class KeyLister:
     async def settle(self, sizes: Mapping[bytes, int], request: ListRequest, deadline_s: float) -> Failure | None:
         """Read keys so that a majority agrees on them, and none is locked, expired or deferred. Return any failure."""
         for chunk in in_chunks(sorted(sizes), sizes, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
+            if self._context.clock.monotonic_s() >= deadline_s:
+                return TimedOut(request.needed, 0, ())
             for outcome in await asyncio.gather(*(self._read_one(key, request, deadline_s) for key in chunk)):
                 if not isinstance(outcome, ReadOk):
                     return outcome

@@ -58,6 +58,11 @@ class ClusterMetrics:
             "The Unix time of the last backup that this node knows of, or 0 if there was none since the node started.",
             lambda: cluster.preimages.saved_ms / 1000,
         )
+        gauge(
+            "kvstore_snapshot_listings",
+            "The number of snapshot listings that are open on this node's replica.",
+            lambda: len(cluster.marks),
+        )
         gauge("kvstore_cached_keys", "The number of keys in this node's in-memory cache.", lambda: len(states.cache))
         gauge(
             "kvstore_cached_bytes",
@@ -220,6 +225,11 @@ class ClusterMetrics:
             "kvstore_transactions_resolved",
             "The number of transaction intents that this node resolved because their coordinator was down or slow.",
             lambda: cluster.transactions.resolved,
+        )
+        counter(
+            "kvstore_held_writes",
+            "The number of writes, batches and transactions that waited at this node for a snapshot listing.",
+            lambda: cluster.coordinator.gate.delayed,
         )
         counter(
             "kvstore_scrubbed_rows",

@@ -16,6 +16,7 @@ from tests.simulation.protocol import (
     wrong_clock_model,
 )
 from tests.simulation.protocol.fast_path_proposers import FastPathProposer, PlainPromiseProposer
+from tests.simulation.protocol.listing_model import ListingModel
 from tests.simulation.protocol.register_model import Rules
 
 
@@ -41,6 +42,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
     for model in (rebalancing_model, request_log_model):
         schedules += [(name, partial(model.is_correct, options=options)) for name, options in model.PRESETS.items()]
     schedules += [("one clock far ahead", partial(wrong_clock_model.is_correct, rules=Rules()))]
+    schedules += [("snapshot listings", lambda seed: ListingModel(seed).is_serializable())]
     for name, is_correct in schedules:
         bad = [seed for seed in range(first, first + seeds) if not is_correct(seed)]
         found += len(bad)
