@@ -4,8 +4,8 @@ A hold delays new writes and transactions that touch its range, and reports when
 helps a listing to finish: a listing is correct even if a node misses a hold or ends it early.
 
 All holds of a node share one period, which begins with the first hold and ends with the last release or at its time
-limit. No write waits beyond the end of the period. A gap follows, and the holds that are requested during the gap begin
-together after it.
+limit. No write waits beyond the end of the period. A gap follows. The holds that are requested late in the period or
+during the gap begin together after it.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class WriteGate:
         self.holds: dict[str, _Hold] = {}
         """The holds of the current period, by name. It is empty between periods."""
         self._requested: dict[str, _Hold] = {}
-        """The holds that wait for the end of the gap."""
+        """The holds that wait for the next period."""
         self._held = KeySet(())
         self._waiting: list[tuple[Sequence[bytes], Callable[[], None]]] = []
         self._began_s = 0.0
@@ -118,20 +118,20 @@ class WriteGate:
 
     def handle(self, request: HoldWrites | ReleaseWrites, respond: Respond, token: int) -> None:
         """Begin or end a hold for a listing that this node or a peer coordinates."""
+        self._end([request.hold])  # This includes an earlier copy of a duplicated HoldWrites.
         if isinstance(request, ReleaseWrites):
-            self._end([request.hold])
             respond(token, HoldReply(is_drained=False))
         else:
-            self._end([request.hold])  # A duplicate replaces the first request, which must still get its reply.
             self._requested[request.hold] = _Hold(request, KeySet(request.ranges), partial(respond, token))
-            self._advance()
+        self._advance()
 
     def _advance(self) -> None:
-        """Begin the requested holds unless the gap forbids it, end those whose time is up, and set the timer."""
+        """Begin the requested holds unless they must wait, end those whose time is up, and set the timer."""
         now_s = self._now_s()
         if self.holds and now_s >= self._began_s + self._length_s:
             self._end(list(self.holds))
-        if self._requested and now_s >= self._gap_end_s:
+        is_too_late = bool(self.holds) and now_s >= self._began_s + DRAIN_SHARE * self._length_s
+        if self._requested and now_s >= self._gap_end_s and not is_too_late:
             self._begin_requested(now_s)
         next_s = self._gap_end_s if self._requested else inf
         if self.holds:

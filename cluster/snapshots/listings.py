@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.reading.listing import EXPIRED_READS_MAX, KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock, votes_below_quorum
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.write_gate import GAP_SHARE
+from kvstore.cluster.coordination.write_gate import DRAIN_SHARE, GAP_SHARE
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
 from kvstore.cluster.model.key_set import KeySet
@@ -59,7 +59,7 @@ HOLD_ROUND_TRIPS = 10
 """With distant members, a hold may last this many round trips longer, for a transaction, the mark and the seal."""
 HOLD_GROWTH_MAX = 8
 """If running writes keep outlasting the hold, as on an overloaded cluster, its limit grows up to this factor."""
-SHORT_HOLDS = 3
+SHORT_HOLDS = 4
 """The limit of the hold doubles each time that running writes have outlasted this many holds of a listing."""
 STRAGGLERS_S = 0.005
 """How long a mark waits for the other replicas after a quorum has replied. With them, it survives a failure."""
@@ -216,13 +216,15 @@ class SnapshotListings:
         members = self._capable_members()
         length_s = self._hold_length_s(listing)
         hold = HoldWrites(self._context.random.randbytes(12).hex(), list(listing.ranges), round(length_s * 1000))
-        end_s = min(self._now_s() + (1 + GAP_SHARE) * length_s, listing.deadline_s)
-        awaited = {node_id for node_id in members if not transport.is_quiet(node_id)}
+        began_s = self._now_s()  # A member may first have to finish its current period and the gap.
+        end_s = min(began_s + (2 + GAP_SHARE - DRAIN_SHARE) * length_s, listing.deadline_s)
+        awaited = {node for node in members if node == self._services.node_id or not transport.is_quiet(node)}
         try:
             replies = await broadcast(
                 transport, dict.fromkeys(members, hold), end_s - self._now_s(), is_enough=awaited.issubset
             )
-            listing.outlasted_holds += HoldReply(is_drained=False) in replies.values()
+            if self._now_s() - began_s > length_s / 2:  # Otherwise the hold has joined a period that was nearly over.
+                listing.outlasted_holds += HoldReply(is_drained=False) in replies.values()
             yield end_s
         finally:
             self._notify(members, ReleaseWrites(hold.hold))
@@ -264,7 +266,10 @@ class SnapshotListings:
                 self.drop(snapshot)
         if snapshot.is_too_large:
             raise ListingTooLarge
-        return await self._lister.settle(undecided or {}, listing.request, listing.deadline_s)
+        failure = await self._lister.settle(undecided or {}, listing.request, listing.deadline_s)
+        return (
+            None if isinstance(failure, NodeOverloaded) else failure
+        )  # The next hold empties the queue of a busy key.
 
     async def _find_undecided(self, listing: _Listing, snapshot: ListingSnapshot) -> dict[bytes, int] | None:
         """Return the keys that need a strong read, with their sizes, or None if the attempt fails otherwise."""

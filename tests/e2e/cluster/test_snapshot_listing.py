@@ -9,14 +9,17 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
 
+from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client, HttpResponse, clients_for, wait_all_alive
+from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 pytestmark = pytest.mark.extended
 ACCOUNTS = 1_500
@@ -189,3 +192,28 @@ def test_listing_is_too_large_once_its_overwritten_values_exceed_the_limit(clien
     for key in keys:
         assert client.delete(key, w=3).status == 200
     assert client.page(prefix="large/", after=page["next"], snapshot=page["snapshot"]).code == "too-large"
+
+
+def test_token_lists_only_the_readable_parts_of_the_range(tmp_path: Path) -> None:
+    (tmp_path / "root").write_text(ROOT_TOKEN)
+    with ClusterHarness(tmp_path, flags=["--root-token-file", str(tmp_path / "root")]) as cluster:
+        as_root = partial(call_with_token, cluster, "n1", ROOT_TOKEN, "POST")
+        keys = [f"t/{folder}/{number}" for folder in "abc" for number in range(2)]
+        as_root("/v1/batch", operations=[{"op": "put", "key": key, "value": "old"} for key in keys])
+        token = as_root("/v1/tokens", name="reader", allow=["read:t/a/", "read:t/c/"]).json()["token"]
+        path = "/v1/kv?prefix=t/&values=true&limit=3"
+        first = call_with_token(cluster, "n1", token, "GET", f"{path}&snapshot=true").json()
+        as_root("/v1/batch", operations=[{"op": "put", "key": key, "value": "new"} for key in keys])
+        path += f"&after={first['next']}&snapshot={first['snapshot']}"
+        items = first["keys"] + call_with_token(cluster, "n2", token, "GET", path).json()["keys"]
+    assert [(item["key"], item["value"]) for item in items] == [(key, "old") for key in keys if "/b/" not in key]
+
+
+def test_listing_starts_again_after_a_membership_change(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path) as cluster, closing(Client(cluster.http_address("n1"))) as client:
+        put_all(client, ["moved/1", "moved/2"])
+        query: Query = {"prefix": "moved/", "limit": 1}
+        page = first_page(client, query)
+        run_cluster_commands(Cli(cluster.endpoints), f"join {cluster.add()}", "commit")
+        assert client.page(**query, after=page["next"], snapshot=page["snapshot"]).code == "snapshot-gone"
+        assert len(remaining_pages([client], query, first_page(client, query))) == 2

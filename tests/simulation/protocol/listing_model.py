@@ -7,7 +7,7 @@ other replicas. One serial order must explain all results. The model has no hold
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
@@ -31,6 +31,8 @@ NO_SEAL, LATE_MARK, NO_PREIMAGES, NEWEST, IGNORES_INTENTS, SKIPS_EXPIRED, PURGES
 PLACEMENTS = ((0, 1, 2), (2, 3, 4))
 """The replicas in each epoch."""
 MAJORITY = 2
+SPEEDS = ((1,), (1,), (1, 0.01, 0.01), (1, 0.01, 0.0001))
+"""Each request draws one of these, and each of its messages draws a weight from it. A light message arrives late."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,7 @@ class Replica:
 
 
 Steps = Generator[Callable[[Replica], Any], dict[int, Any], Any]
-"""A client yields a request as a function of a replica, and receives the replies of a majority by replica number."""
+"""A client yields a request as a function of a replica, and receives a majority of replies by replica number."""
 
 
 class ListingModel:
@@ -65,7 +67,7 @@ class ListingModel:
         self.epoch = 0
         self.calls: list[ModelTransaction] = []
         self.events: list[tuple[float, Callable[[], None]]] = []
-        self.loss = self.random.choice((0, 0.2))
+        self.loss = self.random.choice((0.1, 0.6))
         self.listed = 0
 
     def is_serializable(self) -> bool:
@@ -74,10 +76,10 @@ class ListingModel:
         writers = random.choice(([self.transact], [self.write_in_turn], [self.write_in_turn] * 2))
         for writer in writers:
             self.start(writer)
-        for client in (self.list_keys, self.list_keys, self.read_in_turn):
+        for client in (self.list_keys,) * 3:
             self.start(client)
-        for event in random.choice(([], [self.purge] * 4, [self.move] * (self.transact not in writers))):
-            self.schedule(event)
+        if self.transact not in writers and random.random() < 0.2:
+            self.schedule(self.move)
         while self.events:
             (index,) = random.choices(range(len(self.events)), [weight for weight, _ in self.events])
             self.events.pop(index)[1]()
@@ -85,8 +87,8 @@ class ListingModel:
 
     # -- the network ---------------------------------------------------------------------------------------------
 
-    def schedule(self, event: Callable[[], None]) -> None:
-        self.events.append((self.random.choice((1, 1, 1, 0.1, 0.005)), event))
+    def schedule(self, event: Callable[[], None], speeds: Sequence[float] = (1, 0.1)) -> None:
+        self.events.append((self.random.choice(speeds), event))
 
     def start(self, client: Callable[[], Steps]) -> None:
         self.schedule(lambda: self.advance(client(), None, self.random.choice((0, self.epoch))))
@@ -98,18 +100,19 @@ class ListingModel:
         except StopIteration:
             return
         received: dict[int, Any] = {}
+        speeds = self.random.choice(SPEEDS)
         is_listing = steps.__name__ == "list_keys"
 
         def deliver(number: int) -> None:
             is_served = epoch == self.epoch or (is_listing and self.mutant == IGNORES_EPOCHS)
-            if is_served and (reply := request(self.replicas[number])) is not None and len(received) < MAJORITY:
+            if is_served and (reply := request(self.replicas[number])) is not None:
                 received[number] = reply
                 if len(received) == MAJORITY:
-                    self.schedule(partial(self.advance, steps, received, epoch))
+                    self.schedule(lambda: self.advance(steps, dict(received), epoch), (min(speeds), 1))
 
-        for number in PLACEMENTS[epoch]:
-            if self.random.random() >= self.loss:
-                self.schedule(partial(deliver, number))
+        is_lost = self.random.random() < (0.1 if is_listing else self.loss)
+        for number in self.random.sample(PLACEMENTS[epoch], 3 - is_lost):
+            self.schedule(partial(deliver, number), speeds)
 
     # -- writes and reads ----------------------------------------------------------------------------------------
 
@@ -135,6 +138,8 @@ class ListingModel:
                 self.calls.append(ModelTransaction(call.start, b"", sets=[key]))
             yield from self.store(key, record)
             call.end = self.next_tick()
+            if not value:
+                self.schedule(self.purge)
 
     def transact(self) -> Steps:
         """Set both keys in one transaction, which responds before it unlocks them."""
@@ -146,7 +151,7 @@ class ListingModel:
             yield from self.store(key, self.new_record(b"t"))
 
     def read_in_turn(self) -> Steps:
-        for _ in range(3):
+        for _ in range(2):
             key, start = self.random.choice(KEYS), self.next_tick()
             replies = yield lambda replica, key=key: replica.records[key]
             record = max(replies.values(), key=lambda stored: stored.ballot)
@@ -187,17 +192,19 @@ class ListingModel:
         name = start = self.next_tick()
 
         def mark(replica: Replica) -> Replica:
-            replica.marks[name] = dict(replica.records)
+            replica.marks.setdefault(name, dict(replica.records))
             return replica
 
         def seal(replica: Replica) -> bool | None:
-            is_counted = any(replica is one for one in marked) or (self.mutant == LATE_MARK and name in replica.marks)
+            is_counted = any(replica is one for one in marked)
             if is_counted and (self.mutant == NO_SEAL or replica.marks[name] == replica.records):
                 sealed.append(replica)
                 return True
             return None
 
         def read(key: bytes, replica: Replica) -> Stored | None:
+            if self.mutant == LATE_MARK and name not in replica.marks:
+                sealed.append(mark(replica))
             if not any(replica is one for one in sealed):
                 return None
             return (replica.records if self.mutant == NO_PREIMAGES else replica.marks[name])[key]
@@ -206,6 +213,7 @@ class ListingModel:
         marked = (yield mark).values()
         yield seal
         end = self.next_tick()
+        self.start(self.read_in_turn)
         seen = []
         for key in KEYS:
             if (value := self.choose_value((yield partial(read, key)))) is None:
@@ -216,8 +224,8 @@ class ListingModel:
 
     def choose_value(self, copies: dict[int, Stored]) -> bytes | None:
         """Return a key's value in a listing, or None if the key is undecided."""
-        record = max(copies.values(), key=lambda stored: stored.ballot)
         ballot = shared_ballot({number: copy.ballot for number, copy in copies.items()}, MAJORITY, len)
+        record = max(copies.values(), key=lambda stored: (stored.ballot == ballot, stored.ballot))
         if (ballot is None and self.mutant != NEWEST) or (record.is_intent and self.mutant != IGNORES_INTENTS):
             return None
         if record.has_ttl and self.random.random() < 0.5:

@@ -87,6 +87,23 @@ async def test_listings_finish_under_constant_writes_and_delay_only_their_range(
     assert all(max(times) < usual_s[kind] + 0.1 for kind, times in waits.items())
 
 
+@pytest.mark.extended
+async def test_listing_finishes_although_each_write_takes_longer_than_a_hold() -> None:
+    cluster = await cluster_with_keys()
+    cluster.network.add_rule(Delivery.DELIVERED, Accept, reply_delay_s=HOLD_S)
+
+    async def transfer(via: int) -> None:
+        await asyncio.sleep(via * HOLD_S)
+        moves = [(key, AtomicOperation(AddAction("0"))) for key in KEYS[2 * via : 2 * via + 2]]
+        while True:
+            await cluster.nodes[via].transact(TransactionRequest(moves, 2, 5.0))
+
+    writers = [asyncio.create_task(transfer(via)) for via in range(3)]
+    await asyncio.sleep(1.0)
+    assert list(await read_all(cluster)) == KEYS
+    assert all(writer.cancel() for writer in writers)
+
+
 async def test_hold_expires_by_itself_and_delays_only_the_held_keys_of_a_batch() -> None:
     cluster = await form_cluster()
     await cluster.send(0, HoldWrites("never released", [KeyRange(b"in/", b"in0")], round(HOLD_S * 1000)))
