@@ -608,6 +608,30 @@ MUTANTS = (
         lambda: [patch.object(KeyLister, "snapshot_block", mutant_patches.block_without_undecided_keys)],
         replace(_SNAPSHOT_LISTINGS, commit_s=0.02),
     ),
+    Mutant(
+        "listing-loses-purged-keys",
+        "A snapshot listing shows the old record of a key whose row has been purged since the mark.",
+        "A listing omits a key that was deleted after its moment.",
+        lambda: [patch("kvstore.cluster.snapshots.marks._restore", mutant_patches.restore_stored_keys_only)],
+        scenarios.QUICK_PURGES,
+        scenarios.purge_between_two_pages,
+    ),
+    Mutant(
+        "listing-hides-expired-values",
+        "A snapshot listing omits an expired value only after a tombstone is chosen or the clocks have caught up.",
+        "A value that a listing has omitted reappears on a node whose clock is behind.",
+        lambda: [patch.object(KeyLister, "snapshot_block", mutant_patches.block_without_expired_values)],
+        replace(
+            _SNAPSHOT_LISTINGS,
+            clients=4,
+            transaction_clients=2,
+            snapshot_listings=0.9,
+            expiring=0.7,
+            skew_s=2.0,
+            deletes=0.0,
+            duration_s=6.0,
+        ),
+    ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 

@@ -21,6 +21,7 @@ from kvstore.cluster.membership.epochs import abort_change
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, txn_record_of
+from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
 from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
@@ -37,13 +38,14 @@ from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.snapshots import marks
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
-from kvstore.storage.ranges import digest_of
+from kvstore.storage.ranges import RangeBlock, RangeQuery, digest_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.loop import WALL_START_MS
 
@@ -268,6 +270,7 @@ def digest_without_tombstones(key: bytes, ballot: int) -> tuple[int, int]:
 # -- snapshot listings -------------------------------------------------------------------------------------------
 
 _snapshot_block = KeyLister.snapshot_block
+_restore = marks._restore
 
 
 def save_without_seal(self: RangeMarks, changes: Sequence[tuple[bytes, Record | None, object]]) -> None:
@@ -279,3 +282,12 @@ async def block_without_undecided_keys(self: KeyLister, *arguments: Any) -> Any:
     if isinstance(block := await _snapshot_block(self, *arguments), MergedBlock):
         block.undecided = {}
     return block
+
+
+async def block_without_expired_values(self: KeyLister, snapshot: ListingSnapshot, *arguments: Any) -> Any:
+    snapshot.skips_expired = True
+    return await _snapshot_block(self, snapshot, *arguments)
+
+
+def restore_stored_keys_only(block: RangeBlock, preimages: dict[bytes, Record | None], query: RangeQuery) -> None:
+    _restore(block, {key: record for key, record in preimages.items() if key in block.ballots}, query)

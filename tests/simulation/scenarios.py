@@ -25,6 +25,7 @@ THREE_NODES = SimulationOptions(spares=1, clients=0, keys=12, partitions=8, time
 ONE_NODE = SimulationOptions(nodes=1, spares=1, clients=0, keys=12, move_bytes_per_s=50, anti_entropy_interval_s=20.0)
 SLOW_ANTI_ENTROPY = SimulationOptions(clients=0, w_all=0.0, anti_entropy_interval_s=20.0)
 ONE_SPARE = SimulationOptions(spares=1, clients=0, keys=12, partitions=8, w_all=0.0, anti_entropy_interval_s=20.0)
+QUICK_PURGES = SimulationOptions(clients=0, keys=12, aggressive_gc=True, purge_after_s=1.0, clock_offset_max_s=1.0)
 WITHIN_S = 10.0
 
 
@@ -190,13 +191,28 @@ async def write_between_the_marks(world: SimulatedWorld) -> None:
     await listing
 
 
+async def purge_between_two_pages(world: SimulatedWorld) -> None:
+    """Delete all keys after the first page of a snapshot listing, and wait until they are purged. Use QUICK_PURGES."""
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    operator = await _write_initial_values(world)
+
+    def is_purged() -> bool:
+        return not any(key.startswith(b"k") for machine in world.members for key in machine.directory.states)
+
+    async def delete_and_purge() -> None:
+        await _write_all(operator, 0, None)
+        await world.wait_until(is_purged, 1.5 * WITHIN_S, "the tombstones are purged")
+
+    await list_one_moment(operator, "listing", delete_and_purge)
+
+
 async def _write_initial_values(world: SimulatedWorld) -> Operator:
     operator = Operator(world, "operator", 0)
     await _write_all(operator, 0, "first")
     return operator
 
 
-async def _write_all(operator: Operator, host: int, value: str) -> None:
+async def _write_all(operator: Operator, host: int, value: str | None) -> None:
     keys = [f"k{number}" for number in range(operator.options.keys)]
     await asyncio.gather(*(operator.write(f"{value}/{key}", host, key, value) for key in keys))
 

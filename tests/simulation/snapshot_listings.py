@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from kvstore.cluster.model.consistency import Level, majority
@@ -16,7 +17,9 @@ from tests.simulation.transaction_checks import SNAPSHOT, TransactionCall
 from tests.support.snapshot_listings import snapshot_page
 
 
-async def list_one_moment(client: SimulatedClient, process: str) -> None:
+async def list_one_moment(
+    client: SimulatedClient, process: str, after_first_page: Callable[[], Awaitable[None]] | None = None
+) -> None:
     """List all keys page by page through random nodes, and record the result as a transaction that reads them.
 
     The transaction ends with the first page, so later pages must not show anything newer.
@@ -28,7 +31,7 @@ async def list_one_moment(client: SimulatedClient, process: str) -> None:
     request = ListRequest(
         b"",
         None,
-        random.choice((3, 100)),
+        3 if after_first_page else random.choice((3, 100)),
         True,
         Level.STRONG,
         majority(client.n),
@@ -41,11 +44,14 @@ async def list_one_moment(client: SimulatedClient, process: str) -> None:
         await asyncio.sleep(random.random() * options.think_s if page else 0)
         host = client.node()
         page = await client.call(host, partial(snapshot_page, request=request, previous=page), options.timeout_s)
-        end = end or history.timestamp(client.loop.time())
+        if not end:
+            end = history.timestamp(client.loop.time())
+            await (after_first_page() if after_first_page else asyncio.sleep(0))
         rows |= {row.key: row for row in page.entries} if isinstance(page, ListOk) else {}
     for read in reads:
         row = rows.get(read.key.encode())
         client._end(read, host, "ok" if isinstance(page, ListOk) else "fail", row and text_of(row.value))
+        read.end = end
     if isinstance(page, ListOk):
         for operations in (SNAPSHOT, [*SNAPSHOT, *((name.encode(), AtomicOperation(GetAction())) for name in names)]):
             result = TxnApplied([_as_result(rows.get(key)) for key, _ in operations])

@@ -37,6 +37,8 @@ QUICK = (
     "digest-without-tombstones",
     "digests-not-compared",
     "listing-not-sealed",
+    "listing-loses-purged-keys",
+    "listing-hides-expired-values",
     "listing-reads-current-records",
     "listing-skips-undecided-keys",
     "reads-not-confirmed",
