@@ -23,7 +23,7 @@ from kvstore.cluster.protocol.messages.snapshots import HoldReply, HoldWrites, R
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely, set_result_once
 
-DRAIN_SHARE = 0.7
+DRAIN_SHARE = 0.75
 """A hold waits for running writes for this fraction of its period. The rest is kept for the mark and the seal."""
 GAP_SHARE = 0.5
 """The gap after a period of holds, as a fraction of the time that the period took."""

@@ -53,7 +53,7 @@ from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, Snap
 from kvstore.storage.ranges import KeyRange, RangeQuery
 from kvstore.storage.record import Record
 
-HOLD_S = 0.07
+HOLD_S = 0.08
 """The time limit of a hold between near nodes. Writers wait less than 100 ms even if the timer fires late."""
 HOLD_ROUND_TRIPS = 10
 """With distant members, a hold may last this many round trips longer, for a transaction, the mark and the seal."""
