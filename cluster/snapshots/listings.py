@@ -151,7 +151,9 @@ class SnapshotListings:
 
     # -- taking a snapshot -------------------------------------------------------------------------------------------
 
-    async def _mark_and_seal(self, listing: _Listing) -> ListingSnapshot | _Failure | None:
+    async def _mark_and_seal(
+        self, listing: _Listing, stragglers_s: float = STRAGGLERS_S
+    ) -> ListingSnapshot | _Failure | None:
         """Mark the range and send the seals without waiting for their replies. Return None if a retry may succeed.
 
         A read seals too, so the first page can follow at once, and it fails if the seals do.
@@ -168,7 +170,7 @@ class SnapshotListings:
             dict.fromkeys(asked, MarkRange(name, topology.epoch, list(listing.ranges))),
             listing.deadline_s - self._now_s(),
             is_enough=lambda replies: votes_below_quorum(topology, _acknowledged(replies), needed) is None,
-            stragglers_s=STRAGGLERS_S,
+            stragglers_s=stragglers_s,
         )
         marked = _acknowledged(replies)
         if (votes := votes_below_quorum(topology, marked, needed)) is not None:
@@ -184,8 +186,10 @@ class SnapshotListings:
 
     async def _take_under_hold(self, listing: _Listing) -> ListingSnapshot | _Failure | None:
         """Take a snapshot while writes are held. Return None if the range has not stopped changing in time."""
+        # The near replicas may differ, so the marks of the distant ones are awaited too.
+        stragglers_s = STRAGGLERS_S + self._context.peer_health.distances.longest_s(self._capable_members())
         async with self._hold(listing) as end_s:
-            while isinstance(snapshot := await self._mark_and_seal(listing), ListingSnapshot):
+            while isinstance(snapshot := await self._mark_and_seal(listing, stragglers_s), ListingSnapshot):
                 if await self._is_sealed(listing, snapshot):
                     break
                 self.drop(snapshot)

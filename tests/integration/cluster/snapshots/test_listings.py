@@ -21,9 +21,9 @@ from kvstore.cluster.snapshots.listings import HOLD_S, STRAGGLERS_S
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import KeyRange
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 from tests.integration.cluster.request_helpers import assert_written, put_all, timed
-from tests.support.in_process_cluster import ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster
+from tests.support.in_process_cluster import ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster, until
 from tests.support.snapshot_listings import snapshot_page
 
 REQUEST = ListRequest(b"in/", None, 2, True, Level.STRONG, 2, 5.0)
@@ -143,6 +143,17 @@ async def test_differences_beyond_the_first_page_are_settled_before_that_page_is
     cluster.network.rejoin(1)
     cluster.network.cut_off(2)
     assert list(await read_all(cluster, request=replace(REQUEST, limit=50))) == KEYS + missed
+
+
+async def test_listing_resolves_the_intents_of_a_coordinator_that_has_died() -> None:
+    cluster = await cluster_with_keys()
+    cluster.network.add_rule(Delivery.DELIVERED, reply_delay_s=ROUND_TRIP_S)
+    moves = [(key, AtomicOperation(AddAction("1"))) for key in KEYS]
+    transaction = asyncio.create_task(cluster.nodes[2].transact(TransactionRequest(moves, 2, 5.0)))
+    await until(lambda: is_intent(cluster.nodes[0].replica.peek(KEYS[-1]).record))
+    transaction.cancel()
+    cluster.network.cut_off(2)
+    assert list((await read_all(cluster)).values()) in ([b"0"] * len(KEYS), [b"1"] * len(KEYS))
 
 
 async def test_listing_includes_the_deferred_write_of_its_coordinator() -> None:
