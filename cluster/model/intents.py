@@ -11,6 +11,8 @@ in this module is safe to propose twice, and after any delay.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
@@ -197,6 +199,14 @@ class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
         return intent.version == self.committed
 
 
+class Unconfirmed(Struct, frozen=True, array_like=True):
+    """Says that only the coordinator's own replica has confirmed that the keys of a transaction are unchanged."""
+
+    ballots: dict[bytes, int]
+    """The ballot of the record that each key must still hold."""
+    epoch: int
+
+
 class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
     """Commits or aborts a transaction attempt by updating its transaction record.
 
@@ -206,7 +216,15 @@ class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
 
     attempt: TxnAttempt
     outcome: TxnOutcome | None = None
+    if_confirmed: tuple[Unconfirmed, TxnOutcome] | None = None
+    """An outcome that a primary stores instead of the abort, if its own replica completes the confirmation."""
     now_ms = 0
+
+    def confirmed_by(self, completes: Callable[[int, Unconfirmed], bool]) -> CommitOrAbort:
+        """Return the commit in `if_confirmed` if `completes(coordinator id, unconfirmed)` is true, or else `self`."""
+        if self.if_confirmed is None or not completes(self.attempt.node_id, self.if_confirmed[0]):
+            return self
+        return CommitOrAbort(self.attempt, self.if_confirmed[1])
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the updated transaction record, or None if nothing changes.

@@ -27,6 +27,8 @@ EARLY_REPLY_PROTOCOL = 12
 """The protocol version that adds early replies. A node gets one only if its request names a witness."""
 FIRST_BALLOT_PROTOCOL = 13
 """The protocol version from which nodes leave the lowest ballot of a transaction record to its owner."""
+JOINT_CONFIRMATION_PROTOCOL = 13
+"""The protocol version from which a primary can confirm the keys of a transaction before it commits it."""
 LISTING_SNAPSHOT_PROTOCOL = 13
 """The protocol version that adds listings of one moment: marking, sealing and reading a range, and holding writes."""
 LATEST_PROTOCOL = LISTING_SNAPSHOT_PROTOCOL

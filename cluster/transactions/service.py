@@ -250,7 +250,8 @@ class TransactionService:
                 return unavailable
             attempt, runner = self._new_attempt(pending, strategy, is_first=not conflicts)
             txn = transaction.Transaction(request, attempt, runner.propose, runner.check)
-            outcome = await self._run_attempt(txn, pending, strategy, unlocked_keys)
+            check_locally = None if conflicts else partial(runner.check_locally, pending.record_key)
+            outcome = await self._run_attempt(txn, pending, strategy, unlocked_keys, check_locally)
             if outcome != BUSY:
                 return outcome
             if strategy is not LockStrategy.AT_ONCE:
@@ -296,6 +297,7 @@ class TransactionService:
         pending: PendingTransaction,
         strategy: LockStrategy,
         unlocked_keys: Set[bytes] = frozenset(),
+        check_locally: transaction.CheckLocally | None = None,
     ) -> TransactionOutcome:
         """Run one attempt of a transaction with the given lock strategy. Return BUSY if the attempt hit a conflict."""
         request = pending.request
@@ -310,6 +312,7 @@ class TransactionService:
                 in_order=strategy is LockStrategy.IN_ORDER,
                 unlocked_keys=unlocked_keys,
                 may_unlock_later=is_majority and not self.older_members(OUTCOME_LOOKUP_PROTOCOL),
+                check_locally=check_locally,
             )
         finally:
             if txn.must_finish:

@@ -11,11 +11,20 @@ from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.expiry import is_expired, needs_read_back
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
+from kvstore.cluster.coordination.writing.joint_confirmation import confirms_with
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.intents import BUSY, CommitOrAbort, ResolveIntent, WriteIntent, ignoring_read_lock
+from kvstore.cluster.model.intents import (
+    BUSY,
+    CommitOrAbort,
+    ResolveIntent,
+    Unconfirmed,
+    WriteIntent,
+    ignoring_read_lock,
+)
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, TimedOut
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.versions import JOINT_CONFIRMATION_PROTOCOL
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.transaction import Observe
@@ -41,6 +50,7 @@ class StepRunner:
         created_ms: int = 0,
     ) -> None:
         """Create the runner. No write of a transaction record gets a ballot from before `created_ms`."""
+        self._services = services
         self._context = services.context
         self._barriers = services.replica.barriers
         self._ended_barriers = self._barriers.ended
@@ -96,6 +106,23 @@ class StepRunner:
             self._may_have_purged() if outcome.record is None else is_expired(self._context, outcome.record)
             for outcome in held.values()
         )
+
+    def check_locally(self, record_key: bytes, held: Mapping[bytes, ReadBackResult]) -> Unconfirmed | None:
+        """Do this node's part of `check` if the record's primary is distant and can do the rest. Else return None."""
+        health = self._context.peer_health
+        if not health.distances.far:
+            return None
+        topology = self._services.topology()
+        primary = next(iter(health.writable(topology.replicas_of(record_key))), None)
+        if primary not in health.distances.far or health.protocols.get(primary, 0) < JOINT_CONFIRMATION_PROTOCOL:
+            return None
+        ballots = {}
+        for key, outcome in held.items():
+            if outcome.record is None or is_expired(self._context, outcome.record):
+                return None
+            ballots[key] = outcome.record.ballot
+        unconfirmed = Unconfirmed(ballots, topology.epoch)
+        return unconfirmed if confirms_with(self._services, primary, unconfirmed) else None
 
     def _may_have_purged(self) -> bool:
         """Return True if a key that is absent now may have been created, deleted and purged during this attempt.

@@ -19,9 +19,9 @@ A key that is only compared or read needs no lock, because the confirm phase pro
 moment, and that no other transaction was about to change it (Tu et al., "Speedy Transactions in Multicore In-Memory
 Databases", 2013). If such a key does change, the next attempt locks it too, so that writers cannot starve the attempt.
 
-There are no deadlocks: an attempt that requests several keys at once waits for none of them, and an attempt that waits
-takes its keys in byte order. A read waits only while the attempt holds no key. The one exception is the attempt with
-the priority lock, and no attempt that holds a key ever waits for that one (priority_lock.py).
+There are no deadlocks, because an attempt waits for a key only if all other keys that it holds or requests are lower in
+byte order. A read waits only while the attempt holds no key. The one exception is the attempt with the priority lock,
+and no attempt that holds a key ever waits for that one (priority_lock.py).
 
 An intent contains the key's value, and the keys of one transaction can hold more than fits in memory. Each phase
 therefore handles a group of keys at a time, and the coordinator keeps only the version and the results of each key.
@@ -46,6 +46,7 @@ from kvstore.cluster.model.intents import (
     TxnApplied,
     TxnAttempt,
     TxnOutcome,
+    Unconfirmed,
     WriteIntent,
     intent_of,
     txn_record_of,
@@ -89,6 +90,8 @@ A write whose outcome is neither ReadBackResult nor Conflict may still take effe
 """
 Check = Callable[[Mapping[bytes, ReadBackResult]], Awaitable[bool]]
 """A function that returns True if the keys all still hold these records, and False if that is not certain."""
+CheckLocally = Callable[[Mapping[bytes, ReadBackResult]], Unconfirmed | None]
+"""A function that begins a Check, which the commit then finishes. It returns None if a whole Check is needed."""
 
 
 class Transaction:
@@ -129,7 +132,12 @@ class Transaction:
         """True once the transaction has committed and unlocked all its keys, so that its stored outcome may expire."""
 
     async def run(
-        self, *, in_order: bool, unlocked_keys: Set[bytes] = frozenset(), may_unlock_later: bool = False
+        self,
+        *,
+        in_order: bool,
+        unlocked_keys: Set[bytes] = frozenset(),
+        may_unlock_later: bool = False,
+        check_locally: CheckLocally | None = None,
     ) -> TxnCompleted | TxnKeyReused | Unknown | ReplicasUnavailable | NodeOverloaded:
         """Run one attempt of the transaction, and return its outcome.
 
@@ -140,13 +148,19 @@ class Transaction:
         With `may_unlock_later`, the method can return while keys are still locked. It then sets `must_finish`, and the
         caller has to call finish().
         """
-        obstacle = self._request.rejection or await self._lock_all(in_order, unlocked_keys) or await self.confirm()
+        obstacle = self._request.rejection or await self._lock_all(in_order, unlocked_keys)
+        is_change = any(operation.writes for _, operation in self._request.operations)
+        unconfirmed = None
+        if obstacle is None:
+            if check_locally is not None and is_change and len(self._held) > 1:
+                unconfirmed = check_locally(self._held)
+            if unconfirmed is None:
+                obstacle = await self.confirm()
         result = obstacle or self._compute_result()
-        is_change = obstacle is None and any(operation.writes for _, operation in self._request.operations)
         if isinstance(result, TxnApplied | OperationFailed) and (
-            is_change or self._request.idempotency_key is not None
+            (is_change and obstacle is None) or self._request.idempotency_key is not None
         ):
-            return await self._decide(result, may_unlock_later)
+            return await self._decide(result, unconfirmed, may_unlock_later)
         if isinstance(result, TxnApplied) and may_unlock_later and self._is_small():
             self.must_finish = bool(self.intents)
         else:
@@ -171,19 +185,16 @@ class Transaction:
     ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
         """Lock or read every key of the transaction. Return None on success, or else why the attempt must stop."""
         keys = sorted(self._indexes_by_key)
-        now_ms = self._request.operations[0][1].now_ms
         has_priority = self.attempt.has_priority
         rounds = self._in_groups([key for key in keys if key in unlocked_keys] if in_order else keys)
         if in_order:
             rounds = [*rounds, *([key] for key in keys if key not in unlocked_keys)]
         for round_keys in rounds:
-            locks = len(round_keys) - len(unlocked_keys & set(round_keys)) if unlocked_keys else len(round_keys)
-            waits = locks == 1 or has_priority
-            holds_other_keys = bool(self.intents) or has_priority
+            locks = [key for key in round_keys if key not in unlocked_keys]
             steps = [
                 (key, Observe(has_priority or not (locks or self.intents)))
                 if key in unlocked_keys
-                else (key, WriteIntent(self.attempt, self._operations_on(key), waits, holds_other_keys, now_ms))
+                else (key, self._lock_step(key, is_highest=key == locks[-1], is_alone=len(locks) == 1))
                 for key in round_keys
             ]
             obstacles = [
@@ -197,6 +208,13 @@ class Transaction:
                     key=lambda obstacle: obstacle.index if isinstance(obstacle, OperationFailed) else float("inf"),
                 )
         return None
+
+    def _lock_step(self, key: bytes, *, is_highest: bool, is_alone: bool) -> WriteIntent:
+        """Return the step that locks one key of a round. Without priority, only the round's highest key may wait."""
+        has_priority = self.attempt.has_priority
+        holds_other_keys = has_priority or bool(self.intents) or (is_highest and not is_alone)
+        now_ms = self._request.operations[0][1].now_ms
+        return WriteIntent(self.attempt, self._operations_on(key), has_priority or is_highest, holds_other_keys, now_ms)
 
     def _on_read(
         self, key: bytes, outcome: ChangeOutcome
@@ -285,7 +303,7 @@ class Transaction:
         return TxnApplied([self._results[index] for index in range(len(self._results))])
 
     async def _decide(
-        self, result: TxnApplied | OperationFailed, may_unlock_later: bool
+        self, result: TxnApplied | OperationFailed, unconfirmed: Unconfirmed | None, may_unlock_later: bool
     ) -> TxnCompleted | TxnKeyReused | Unknown | NodeOverloaded:
         """Commit the transaction by storing `result` as its outcome, unless another outcome is already stored.
 
@@ -304,7 +322,10 @@ class Transaction:
                 idempotency_key.versioned_fingerprint,
             )
         version = next(iter(versions.values())) if len(versions) == 1 else None
-        (outcome,) = await self._propose([(self.attempt.record_key, CommitOrAbort(self.attempt, proposed))])
+        commit = CommitOrAbort(self.attempt, proposed)
+        if unconfirmed is not None:
+            commit = CommitOrAbort(self.attempt, if_confirmed=(unconfirmed, proposed))
+        (outcome,) = await self._propose([(self.attempt.record_key, commit)])
         if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
             return Unknown(needed, 0, (), version)  # The next request that finds an intent resolves it.
         txn_outcome = txn_record_of(outcome.record).outcome

@@ -13,7 +13,7 @@ import pytest
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
 from kvstore.cluster.model.locks.state import LockRequest, lock_key
-from kvstore.cluster.model.operations import AddAction, AtomicOperation
+from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationFailed
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
@@ -123,15 +123,37 @@ def test_strong_requests_take_one_round_trip_from_a_site_without_the_primary(del
 
 
 @pytest.mark.parametrize("second", [AddAction("1"), None])
-def test_transaction_takes_three_round_trips_from_a_site_without_its_primaries(second: AddAction | None) -> None:
+def test_transaction_takes_two_round_trips_from_a_site_without_its_primaries(second: AddAction | None) -> None:
     async def script(site: Site) -> None:
         keys = [site.name_with_primary(1).encode(), site.name_with_primary(2).encode()]
         operations = list(zip(keys, (AtomicOperation(AddAction("1")), AtomicOperation(second)), strict=True))
+        await site.put(keys[1].decode(), b"0")
         for _ in range(2):
             await asyncio.sleep(1)
             outcome = await site.send(lambda node: node.transactions.execute(TransactionRequest(operations, 2, 4.0)))
             assert isinstance(outcome, TxnCompleted)
-        assert site.took_s < 3 * 3 * site.options.delay_s  # A delay has 50% of jitter.
+        assert site.took_s < 2 * 3 * site.options.delay_s  # A delay has 50% of jitter.
+
+    at_sites(script)
+
+
+def test_distant_primary_does_not_commit_a_transaction_whose_compared_key_has_changed_there() -> None:
+    async def script(site: Site) -> None:
+        written, compared = site.name_with_primary(1), site.name_with_primary(1)
+        await site.put(written, b"1")
+        await site.put(compared, b"old")
+        await asyncio.sleep(1)
+        operations = [
+            (written.encode(), AtomicOperation(AddAction("1"))),
+            (compared.encode(), AtomicOperation(None, equals=b"old")),
+        ]
+        running = asyncio.ensure_future(
+            site.send(lambda node: node.transactions.execute(TransactionRequest(operations, 2, 4.0)))
+        )
+        await asyncio.sleep(2.1 * site.options.delay_s)  # The write reaches the coordinator after its own check.
+        await site.put(compared, b"new", host=1)
+        assert isinstance((await running).result, OperationFailed)
+        assert await site.get(written) == b"1"
 
     at_sites(script)
 

@@ -22,6 +22,7 @@ from kvstore.cluster.coordination.driver import BUDGET_SHARE, SLOW_REPLICA_S, Ha
 from kvstore.cluster.coordination.early_replies import choose_witness, with_witness
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, Witness
+from kvstore.cluster.coordination.writing.joint_confirmation import confirms_with
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
@@ -186,6 +187,7 @@ class ForwardHandler:
     def __init__(self, services: NodeServices, primary: Primary) -> None:
         self._primary = primary
         self._health = services.health
+        self._services = services
         self._topology = services.topology
         self._own_id = services.node_id
         self._now_s = services.context.clock.monotonic_s
@@ -201,6 +203,7 @@ class ForwardHandler:
         began_s = self._now_s()
         remaining_s = (forward.budget_ms - age_ms) / 1000
         is_single = isinstance(forward, Forward)
+        changes: Sequence[tuple[bytes, Change]]
         changes = [(forward.key, forward.change)] if isinstance(forward, Forward) else forward.puts
         count = len(changes)
         if (reason := self._rejection_reason(remaining_s, changes)) is not None:
@@ -231,6 +234,8 @@ class ForwardHandler:
                 ForwardReply(outcomes[0][1]) if is_single else ForwardManyReply(list(outcomes), is_last=not count),
             )
 
+        if type(forward) is Forward and type(forward.change) is CommitOrAbort:
+            changes = [(forward.key, forward.change.confirmed_by(partial(confirms_with, self._services)))]
         batch = ChangeBatch(changes, forward.needed, began_s + remaining_s, on_outcomes)
         if isinstance(forward, Forward):
             batch.redirects = forward.hops

@@ -8,6 +8,8 @@ from __future__ import annotations
 import lzma
 from pathlib import Path
 
+from msgspec import msgpack
+
 from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.api.sessions import SessionVersions
 from kvstore.backends.file.store import FileStore
@@ -78,6 +80,13 @@ def test_pinned_protocol_6_messages_are_decoded() -> None:
     )
     assert decode_requests(requests) == RequestFrame(7, 8, 9, list(enumerate(REQUESTS)))
     assert decode_replies(replies) == ReplyFrame(7, list(enumerate(REPLIES)))
+
+
+def test_pinned_protocol_13_commit_that_awaits_confirmation_is_decoded() -> None:
+    encoded = bytes.fromhex("940794c40172010203c0929281c4016b0304950181c4016b03c400920190c400")
+    outcome = intents.TxnOutcome(1, {b"k": 3}, b"", intents.TxnApplied([]))
+    step = msgpack.decode(encoded, type=intents.CommitOrAbort)
+    assert step == intents.CommitOrAbort(ATTEMPT, None, (intents.Unconfirmed({b"k": 3}, epoch=4), outcome))
 
 
 def test_pinned_intent_and_transaction_record_are_decoded() -> None:

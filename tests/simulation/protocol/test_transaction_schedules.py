@@ -55,6 +55,7 @@ MUTANTS = {
         _read_under_any_intent,
     ),
     "intents are not confirmed": (Transaction, "confirm", _confirm_nothing),
+    "a primary commits without confirming": (TransactionModel, "completes_confirmation", lambda *_: True),
     "only the last group of intents is confirmed": (Transaction, "confirm", _confirm_last_group),
     "the decision is closed before the late unlock": (Transaction, "finish", _close_at_once),
     "the decision is forgotten with its coordinator": (transaction, "resolve", _presume_abort),

@@ -17,7 +17,16 @@ from types import coroutine
 from typing import Any
 
 from kvstore.cluster.model.changes import READ_BACK
-from kvstore.cluster.model.intents import BUSY, AllowExpiry, TransactionStep, TxnAttempt, ignoring_read_lock, intent_of
+from kvstore.cluster.model.intents import (
+    BUSY,
+    AllowExpiry,
+    CommitOrAbort,
+    TransactionStep,
+    TxnAttempt,
+    Unconfirmed,
+    ignoring_read_lock,
+    intent_of,
+)
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, GetAction
 from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
@@ -133,6 +142,15 @@ class TransactionModel:
                 return False
         return True
 
+    def check_locally(self, held: Mapping[bytes, ReadBackResult]) -> Unconfirmed | None:
+        """Sometimes leave the check to the commit. The coordinator's replica may be outdated, so it proves nothing."""
+        ballots = {key: outcome.record.ballot for key, outcome in held.items()}
+        return Unconfirmed(ballots, 0) if self.random.random() < 0.3 else None
+
+    def completes_confirmation(self, coordinator_id: int, unconfirmed: Unconfirmed) -> bool:
+        is_replica_current = self.random.random() < 0.9
+        return is_replica_current and all(self.records[key].ballot == held for key, held in unconfirmed.ballots.items())
+
     def write_batch(self, key: bytes) -> None:
         """Run two appends as one batch transaction. Each append may also arrive as a transaction of its own."""
         calls = [ModelTransaction(self.next_tick(), label, [key]) for label in (b"g", b"h")]
@@ -153,7 +171,12 @@ class TransactionModel:
         self, calls: list[ModelTransaction], txn: transaction.Transaction, unlocked_keys: Set[bytes] = frozenset()
     ) -> None:
         in_order, may_unlock_later = self.random.random() < 0.5, self.random.random() < 0.7
-        outcome = await txn.run(in_order=in_order, unlocked_keys=unlocked_keys, may_unlock_later=may_unlock_later)
+        outcome = await txn.run(
+            in_order=in_order,
+            unlocked_keys=unlocked_keys,
+            may_unlock_later=may_unlock_later,
+            check_locally=self.check_locally,
+        )
         for call in calls if isinstance(outcome, TxnCompleted) else ():
             seen = [
                 (key, result.returned_value.value)
@@ -189,6 +212,8 @@ class TransactionModel:
         base = self.records.get(key)
         if isinstance(step, transaction.Observe):
             return BUSY if is_intent(found := ignoring_read_lock(base)) else ReadBackResult(found, ())
+        if isinstance(step, CommitOrAbort):
+            step = step.confirmed_by(self.completes_confirmation)
         if base is None or base.is_expired(self.now_ms):
             base = Record(1, 1, False, None)
         if key not in KEYS and (intent := intent_of(base)) is not None and self.random.random() < 0.5:
