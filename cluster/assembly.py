@@ -29,12 +29,15 @@ from kvstore.cluster.coordination.writing.primary_handoff import PrimaryHandoff
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
+from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, PreparedBallots
@@ -150,6 +153,8 @@ class NodeComponents(ABC):
             self.services, self.coordinator, self.primary.intent_waiters, self._unprepared_puts
         )
         self.sizes = ValueSizes(self.services)
+        self.policies = Policies(self.services, self.coordinator.read, self.locks.registers.of(POLICIES_KEY))
+        self.history = HistoryService(self.services, self.policies, self.coordinator, self.page)
         self._build_recovery(directory_identity, scrub_period_s)
         self._build_snapshots_and_heartbeats(data_directory)
         self._build_repair(anti_entropy_interval_s, purge_after_s)

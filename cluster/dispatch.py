@@ -7,9 +7,11 @@ from typing import Any, get_args
 
 from kvstore.cluster.assembly import NodeComponents
 from kvstore.cluster.model.keys import TOKENS_KEY
+from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.locks import LockPeerRequest
+from kvstore.cluster.protocol.messages.policies import AdoptPolicies
 from kvstore.cluster.protocol.messages.ranges import ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, ProgressRequest, StreamRequest
 from kvstore.cluster.protocol.messages.repair import (
@@ -59,8 +61,12 @@ _SINGLE_KEY_REQUESTS = frozenset({Forward, *get_args(ReplicaRequest)})
 _RANGE_READS = frozenset({ReadRange, ReadMarkedRange, ReadSnapshot, ReadSnapshotRange})
 RANGE_READ_KEYS = 50
 """When client traffic is measured, a page of a listing or a backup counts as this many keys."""
-_TOKEN_READS = DigestRead([TOKENS_KEY]), ReadRecord(TOKENS_KEY, value=True), ReadRecord(TOKENS_KEY, value=False)
-"""The reads with which nodes refresh the access tokens. They occur without clients, so they are not client traffic."""
+_REFRESH_READS = tuple(
+    read
+    for key in (TOKENS_KEY, POLICIES_KEY)
+    for read in (DigestRead([key]), ReadRecord(key, value=True), ReadRecord(key, value=False))
+)
+"""The reads with which nodes refresh the access tokens and the policies. They are not client traffic."""
 
 
 class RequestDispatcher:
@@ -98,6 +104,7 @@ class RequestDispatcher:
             (ProgressRequest, _inline(node.rebalancer.handle_progress_request)),
             (PrimaryHandoffRequest, self._in_task(node.primary_handoff.handle, "hand off the primary role")),
             (StreamRequest, self._in_task(node.rebalancer.source.handle, "serve a partition transfer")),
+            (AdoptPolicies, self._in_task(node.policies.handle, "adopt the policies")),
             (StatsRequest, self._in_task(self._send_stats, "send statistics")),
             (FetchSpans, self._in_task(node.tracer.handle, "send trace spans")),
         ]
@@ -189,8 +196,8 @@ def _client_keys(request: PeerRequest) -> int:
     if type(request) in _RANGE_READS:
         return RANGE_READ_KEYS
     if type(request) is DigestRead:
-        return 0 if request in _TOKEN_READS else len(request.keys)
-    return int(type(request) in _SINGLE_KEY_REQUESTS and request not in _TOKEN_READS)
+        return 0 if request in _REFRESH_READS else len(request.keys)
+    return int(type(request) in _SINGLE_KEY_REQUESTS and request not in _REFRESH_READS)
 
 
 def _inline(serve: Callable[[Any, Respond, int], None]) -> Handler:

@@ -11,12 +11,13 @@ from hashlib import blake2b
 from msgspec import Struct, msgpack
 
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.policies import POLICIES_KEY, Policy
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 
 HISTORY_PREFIX = REGISTER_PREFIX + b"history/"
 VALUE_PREFIX = REGISTER_PREFIX + b"history-value/"
+POLICY_AND_HISTORY_KEYS = (POLICIES_KEY, HISTORY_PREFIX, VALUE_PREFIX)
 INLINE_BYTES_MAX = 512
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
@@ -76,19 +77,19 @@ class History(Struct, frozen=True, array_like=True):
         if current is None or current.version <= newest:
             return self, {}
         history = History(self.key, self.entries, self.is_complete and bool(self.entries))
-        return history._with_entry(current, None, unix_ms_of(current.version))
+        return history.with_entry(current, None, unix_ms_of(current.version))
 
     def record_change(
         self, before: Record | None, after: Record, token: str | None, policy: Policy, now_ms: int
     ) -> Writes:
         """Return the writes that must be applied atomically with a change of the key from `before` to `after`."""
         history, earlier = self.including(before)
-        history, newest = history._with_entry(after, token, now_ms)
+        history, newest = history.with_entry(after, token, now_ms)
         added = earlier | newest
         changes = history.writes_to_keep(history.trimmed(policy, now_ms))
         return {key: value for key, value in (added | changes).items() if value is not None or key not in added}
 
-    def _with_entry(self, record: Record, token: str | None, time_ms: int) -> tuple[History, Writes]:
+    def with_entry(self, record: Record, token: str | None, time_ms: int) -> tuple[History, Writes]:
         time_ms = max(time_ms, self.entries[0].time_ms) if self.entries else time_ms
         entry = Entry(record.version, time_ms, token)
         if (value := record.value) is not None:

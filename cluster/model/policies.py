@@ -48,6 +48,11 @@ class PolicyTable(Struct, frozen=True):
             limit = policy if policy.value_bytes_max else limit
         return Policy(history.keep_versions, history.keep_for_ms, limit.value_bytes_max)
 
+    def has_history_under(self, prefix: bytes) -> bool:
+        """Return True if the changes of any key with this prefix are recorded."""
+        overlapping = (other for other in self.by_prefix if other.startswith(prefix) or prefix.startswith(other))
+        return any(self.by_prefix[other].keep_versions for other in overlapping)
+
     def with_policy(self, prefix: bytes, policy: Policy | None, now_ms: int) -> PolicyTable:
         """Return the table with the prefix's policy replaced, or removed if `policy` is None."""
         by_prefix = {other: kept for other, kept in self.by_prefix.items() if other != prefix}

@@ -10,6 +10,7 @@ outcome is the only evidence of whether the write was applied:
     ├── ReplicasUnavailable   No. Too few replicas were reachable, so nothing was sent.
     ├── NodeOverloaded        No. Too many requests are already waiting.
     ├── NoDiskSpace           No. The coordinator's disk is full.
+    ├── PolicyViolation       No. The key's policy forbids the write.
     └── Unknown               Possibly, now or later.
 
     ReadOutcome, ListOutcome
@@ -237,6 +238,14 @@ class NoDiskSpace(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reason: str
 
 
+class PolicyViolation(msgspec.Struct, frozen=True, gc=False):
+    """Reports that the policy of a key forbids the write, which was not applied."""
+
+    key: bytes
+    value_bytes_max: int
+    """The limit that the value exceeds, or 0 if the key has history and the write was not strong."""
+
+
 class Unknown(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     """Reports that the outcome of a write is unknown: it may have been applied, or may still be applied later.
 
@@ -275,7 +284,9 @@ class ListOk(msgspec.Struct, frozen=True, gc=False):
     """The id of the snapshot from which the next page must be read, if the listing shows one moment."""
 
 
-WriteOutcome = WriteOk | Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown
+WriteOutcome = (
+    WriteOk | Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | PolicyViolation | Unknown
+)
 WriteOutcomes = Sequence[tuple[int, WriteOutcome]]
 """The outcomes of some of the writes in a batch, as (index in the batch, outcome) pairs."""
 ReadOutcome = ReadOk | ReplicasUnavailable | NodeOverloaded | TimedOut

@@ -31,4 +31,6 @@ JOINT_CONFIRMATION_PROTOCOL = 13
 """The protocol version from which a primary can confirm the keys of a transaction before it commits it."""
 LISTING_SNAPSHOT_PROTOCOL = 13
 """The protocol version that adds listings of one moment: marking, sealing and reading a range, and holding writes."""
-LATEST_PROTOCOL = LISTING_SNAPSHOT_PROTOCOL
+POLICY_PROTOCOL = 14
+"""The protocol version from which nodes enforce the policies of prefixes and the rate limits of tokens."""
+LATEST_PROTOCOL = POLICY_PROTOCOL

@@ -24,6 +24,7 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.membership.topology import ReplicaQuorum
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.register import RegisterError
@@ -111,9 +112,8 @@ class BackupRestorer:
                 raise SnapshotError(_ALREADY_FINISHED if marker.backup == part.backup else _NOT_BEGUN)
             marker = await self._begin(part, marker)
         await self._restore_locks_and_votes(part.entries, marker.fence)
-        await self._write_entries(
-            [entry for entry in part.entries if not entry.key.startswith(REGISTER_PREFIX)], ballots, marker.fence
-        )
+        plain = [entry for entry in part.entries if entry.key[0] or entry.key.startswith(POLICY_AND_HISTORY_KEYS)]
+        await self._write_entries(plain, ballots, marker.fence)
         if part.is_last:
             await self._swap_marker(marker, replace(marker, is_done=True))
         if not part.entries:
@@ -226,7 +226,7 @@ class BackupRestorer:
         await for_each_concurrently([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
 
     async def _write_entries(self, entries: Sequence[SnapshotEntry], ballots: range, fence: int) -> None:
-        """Write a backup's user keys to their replicas.
+        """Write a backup's user keys, policies and history to their replicas.
 
         Like an unconditional put, this skips the Paxos prepare phase.
         """

@@ -9,7 +9,15 @@ from msgspec import Struct
 
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnApplied, TxnOutcome
 from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, SetAction
-from kvstore.cluster.model.requests import InvalidFence, NodeOverloaded, NoDiskSpace, ReplicasUnavailable, Unknown
+from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.requests import (
+    InvalidFence,
+    NodeOverloaded,
+    NoDiskSpace,
+    PolicyViolation,
+    ReplicasUnavailable,
+    Unknown,
+)
 from kvstore.storage.keyspace import key_in_partition, partition_of
 
 
@@ -64,6 +72,10 @@ class TransactionRequest(Struct, frozen=True):
     """The estimated size of every key's current value. If this is empty, all keys are locked at once."""
     protocol: int = 0
     """The lowest peer protocol that all members need to run these operations."""
+    history: Mapping[bytes, Policy] = {}
+    """The policy of each written key whose changes are recorded."""
+    author: str | None = None
+    """The name of the caller's access token, for the history."""
 
     def read_only_keys(self) -> set[bytes]:
         """Return the keys that the request only compares or reads. A fencing token is stored on its key."""
@@ -113,5 +125,6 @@ TransactionOutcome = (
     | ReplicasUnavailable
     | NodeOverloaded
     | NoDiskSpace
+    | PolicyViolation
     | Unknown
 )

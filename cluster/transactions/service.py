@@ -34,6 +34,7 @@ from kvstore.cluster.model.requests import (
     InvalidFence,
     NodeOverloaded,
     NoDiskSpace,
+    PolicyViolation,
     ReplicasUnavailable,
     Unknown,
     WriteOk,
@@ -59,6 +60,7 @@ from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.first_ballots import FirstBallots
+from kvstore.cluster.transactions.history_transaction import HistoryTransaction
 from kvstore.cluster.transactions.outcomes import (
     NotYetSupported,
     TransactionOutcome,
@@ -141,7 +143,8 @@ class TransactionService:
         request = replace(
             request, operations=[(key, replace(operation, now_ms=now_ms)) for key, operation in request.operations]
         )
-        if request.idempotency_key is None and len(request.operations) == 1 and request.operations[0][1].writes:
+        needs_record = request.idempotency_key is not None or request.history
+        if not needs_record and len(request.operations) == 1 and request.operations[0][1].writes:
             return await self._run_single_operation(*request.operations[0], request.needed, deadline_s)
         pending = self._with_record(request, deadline_s)
         request.record_keys.append(pending.record_key)
@@ -153,12 +156,8 @@ class TransactionService:
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""
         protocol = max(request.protocol, TRANSACTION_PROTOCOL)
-        if self.older_members(protocol):  # A member may only have not reported its protocol version yet.
-            await poll_until(
-                lambda: self._context.peer_health.protocols.keys() >= set(self.older_members(protocol)), PROTOCOL_WAIT_S
-            )
-            if older := self.older_members(protocol):
-                return NotYetSupported(self._services.topology().names(older))
+        if self.older_members(protocol) and (older := await self.settled_older_members(protocol)):
+            return NotYetSupported(self._services.topology().names(older))
         if request.idempotency_key is not None and (created_ms := request.idempotency_key.created_ms):
             if self._unprepared.is_in_the_future(created_ms):
                 return ReplicasUnavailable(request.needed, 0, (), KEY_FROM_THE_FUTURE)
@@ -194,6 +193,12 @@ class TransactionService:
             for node_id in members
             if (protocols[node_id] < protocol if node_id in protocols else is_alive(node_id))
         ]
+
+    async def settled_older_members(self, protocol: int) -> list[int]:
+        """Return older_members() after a short wait for the members that have not reported their version yet."""
+        protocols = self._context.peer_health.protocols
+        await poll_until(lambda: protocols.keys() >= set(self.older_members(protocol)), PROTOCOL_WAIT_S)
+        return self.older_members(protocol)
 
     async def _run_single_operation(
         self, key: bytes, operation: AtomicOperation, needed: int, deadline_s: float
@@ -231,7 +236,7 @@ class TransactionService:
                 return [unknown] * len(batch)
             case TxnCompleted() | TxnKeyReused() | NotYetSupported() | InvalidFence():
                 return [None] * len(batch)
-            case ReplicasUnavailable() | NodeOverloaded() | NoDiskSpace():
+            case ReplicasUnavailable() | NodeOverloaded() | NoDiskSpace() | PolicyViolation():
                 return [None] * len(batch)
             case outcome:
                 assert_never(outcome)
@@ -249,7 +254,9 @@ class TransactionService:
             if (unavailable := self._check_replicas(request, pending.record_key)) is not None:
                 return unavailable
             attempt, runner = self._new_attempt(pending, strategy, is_first=not conflicts)
-            txn = transaction.Transaction(request, attempt, runner.propose, runner.check)
+            txn = (HistoryTransaction if request.history else transaction.Transaction)(
+                request, attempt, runner.propose, runner.check
+            )
             check_locally = None if conflicts else partial(runner.check_locally, pending.record_key)
             outcome = await self._run_attempt(txn, pending, strategy, unlocked_keys, check_locally)
             if outcome != BUSY:

@@ -16,6 +16,7 @@ from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import (
     BUSY,
+    TXN_RECORD_PREFIX,
     CommitOrAbort,
     ResolveIntent,
     Unconfirmed,
@@ -138,7 +139,7 @@ class StepRunner:
             if type(step) is ResolveIntent:
                 if step.committed:
                     batch.needed = max(self.needed, self._majority)
-            elif not key[0]:  # This is an internal key, usually a transaction record.
+            elif key.startswith(TXN_RECORD_PREFIX):
                 batch.above = self._record_floor
             if (type(step) is WriteIntent and step.operations) or (type(step) is Observe and step.waits):
                 batch.deadline_s = self.lock_deadline_s

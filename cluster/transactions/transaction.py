@@ -186,9 +186,9 @@ class Transaction:
         """Lock or read every key of the transaction. Return None on success, or else why the attempt must stop."""
         keys = sorted(self._indexes_by_key)
         has_priority = self.attempt.has_priority
-        rounds = self._in_groups([key for key in keys if key in unlocked_keys] if in_order else keys)
+        rounds = list(self._in_groups([key for key in keys if key in unlocked_keys] if in_order else keys))
         if in_order:
-            rounds = [*rounds, *([key] for key in keys if key not in unlocked_keys)]
+            rounds += [[key] for key in keys if key not in unlocked_keys]
         for round_keys in rounds:
             locks = [key for key in round_keys if key not in unlocked_keys]
             steps = [
@@ -207,6 +207,12 @@ class Transaction:
                     obstacles,
                     key=lambda obstacle: obstacle.index if isinstance(obstacle, OperationFailed) else float("inf"),
                 )
+            if (failure := await self._after_round(is_last=round_keys is rounds[-1])) is not None:
+                return failure
+        return None
+
+    async def _after_round(self, *, is_last: bool) -> ReplicasUnavailable | NodeOverloaded | None:
+        """Let a subclass lock further keys. Return None on success, or else why the attempt must stop."""
         return None
 
     def _lock_step(self, key: bytes, *, is_highest: bool, is_alone: bool) -> WriteIntent:

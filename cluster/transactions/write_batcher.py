@@ -72,7 +72,7 @@ def can_be_batched(request: TransactionRequest, majority: int) -> bool:
     """
     (_, operation), *others = request.operations
     is_plain = operation.writes and not (
-        others or operation.condition.kind or operation.fence or request.needed > majority
+        others or request.history or operation.condition.kind or operation.fence or request.needed > majority
     )
     is_small = len(getattr(operation.action, "value", None) or b"") <= VALUE_BYTES_MAX
     return request.idempotency_key is not None and is_plain and is_small and request.timeout_s >= TIMEOUT_S_MIN

@@ -22,6 +22,7 @@ from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, Oper
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.locks import LockPeerReply, LockPeerRequest, LockStepReply
+from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import RebalancingReply, RebalancingRequest
 from kvstore.cluster.protocol.messages.repair import Inventory, RaisePromise, RepairReply, RepairRequest
@@ -336,6 +337,7 @@ PeerRequest = (
     | Heartbeat
     | IsTxnRunning
     | StatsRequest
+    | AdoptPolicies
     | FetchSpans
     | ReadChangeLog
     | ListExpiringKeys
@@ -364,6 +366,7 @@ PeerReply = (
     | HeartbeatReply
     | TxnRunningReply
     | StatsReply
+    | PoliciesAdopted
     | FetchSpansReply
     | ChangeLogPage
     | ExpiringKeys

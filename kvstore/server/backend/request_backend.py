@@ -10,7 +10,12 @@ from typing import Any, Literal, TypeVar
 from kvstore.api.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
+from kvstore.cluster.coordination.writing.batch import OnOutcomes, report_single
+from kvstore.cluster.history.enforcement import PolicyEnforcer
+from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.locks.register import NotChanged, Register
+from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.model.requests import (
     ListOutcome,
     ListRequest,
@@ -59,6 +64,8 @@ class NodeBackend:
         self._state = state
         self._cluster = cluster
         self._tasks = tasks
+        self._policies = cluster.policies
+        self._enforcer = PolicyEnforcer(cluster.services, cluster.policies, cluster.coordinator, cluster.transact)
 
     @property
     def admin(self) -> MembershipAdmin:
@@ -99,6 +106,29 @@ class NodeBackend:
             raise NotChanged(self._unavailable(registers.majority))
         return registers.of(key)
 
+    @property
+    def policies(self) -> Policies:
+        """The service that changes policies. Raises NotChanged if this node is not a serving member."""
+        self.register(POLICIES_KEY)
+        return self._policies
+
+    @property
+    def history(self) -> HistoryService:
+        """The service that reads history. Raises NotChanged if this node is not a serving member."""
+        self.register(POLICIES_KEY)
+        return self._cluster.history
+
+    def has_history_under(self, prefix: bytes) -> bool:
+        return self._policies.table.has_history_under(prefix)
+
+    async def members_without(self, protocol: int) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the names of the members that are down, and of those whose peer protocol is below `protocol`."""
+        older = await self._cluster.transactions.settled_older_members(protocol)
+        topology = self._state.topology()
+        is_alive = self._cluster.context.transport.is_alive
+        down = [node_id for node_id in topology.by_node_id if not is_alive(node_id)]
+        return topology.names(down), topology.names(older)
+
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
         if not self._state.is_serving:
@@ -108,31 +138,73 @@ class NodeBackend:
         else:  # The read must first check a fencing token, or may have to try more replicas to reach `at_least`.
             self._tasks.spawn(_deliver(self._cluster.read(request), on_outcome), "read in several steps")
 
-    def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None]) -> None:
-        """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
+    def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None], author: str | None = None) -> None:
+        """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns.
+
+        `author` is the name of the caller's access token, for the key's history.
+        """
         if not self._state.is_serving:
             on_outcome(self._unavailable(request.needed))
+        elif request.key.startswith(self._policies.prefixes) and self._enforcer.needs_enforcing(request):
+            self._begin_enforced([request], [0], request.timeout_s, partial(report_single, on_outcome), author)
         elif request.fence is None:
             self._cluster.begin_write(request, on_outcome)
         else:
             self._tasks.spawn(_deliver(self._cluster.write(request), on_outcome), "write with a fencing token")
 
     def begin_writes(
-        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
+        self,
+        requests: Sequence[WriteRequest],
+        timeout_s: float,
+        on_outcomes: Callable[[WriteOutcomes], None],
+        author: str | None = None,
     ) -> None:
         """Start several strong writes to different keys with the same quorum size, which is cheaper than one by one.
 
         The writes are independent. `on_outcomes` is called as they finish, and reports each write exactly once. All of
         them time out `timeout_s` from now, regardless of their own timeouts.
         """
-        if self._state.is_serving:
-            self._cluster.begin_writes(requests, timeout_s, on_outcomes)
-        else:
+        if not self._state.is_serving:
             on_outcomes([(index, self._unavailable(request.needed)) for index, request in enumerate(requests)])
+            return
+        prefixes = self._policies.prefixes
+        enforced = prefixes and [
+            index
+            for index, request in enumerate(requests)
+            if request.key.startswith(prefixes) and self._enforcer.needs_enforcing(request)
+        ]
+        if not enforced:
+            self._cluster.begin_writes(requests, timeout_s, on_outcomes)
+            return
+        for group in self._enforcer.in_groups(requests, enforced):
+            self._begin_enforced(requests, group, timeout_s, on_outcomes, author)
+        if others := sorted({*range(len(requests))}.difference(enforced)):
+            self._cluster.begin_writes(
+                [requests[index] for index in others],
+                timeout_s,
+                lambda outcomes: on_outcomes([(others[position], outcome) for position, outcome in outcomes]),
+            )
 
-    async def transact(self, request: TransactionRequest) -> TransactionOutcome:
+    def _begin_enforced(
+        self,
+        requests: Sequence[WriteRequest],
+        indexes: Sequence[int],
+        timeout_s: float,
+        on_outcomes: OnOutcomes,
+        author: str | None,
+    ) -> None:
+        def report(result: Sequence[Any] | Exception) -> None:
+            outcomes = [result] * len(indexes) if isinstance(result, Exception) else result
+            on_outcomes(list(zip(indexes, outcomes, strict=True)))
+
+        writing = self._enforcer.write([requests[index] for index in indexes], timeout_s, author)
+        self._tasks.spawn(_deliver(writing, report), "write under a policy")
+
+    async def transact(self, request: TransactionRequest, author: str | None = None) -> TransactionOutcome:
         if not self._state.is_serving:
             return self._unavailable(request.needed)
+        if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
+            return await self._enforcer.transact(request, author)
         return await self._cluster.transact(request)
 
     def known_size(self, key: bytes) -> int | None:

@@ -15,6 +15,7 @@ from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.handlers import (
     atomic_operations,
     console,
+    history,
     locks,
     membership,
     prefixes,
@@ -44,7 +45,7 @@ from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.response import Response
 
-KEY_PREFIXES = (paths.KEYS, *ATOMIC_PATHS)
+KEY_PREFIXES = (paths.KEYS, *ATOMIC_PATHS, f"{paths.HISTORY}/")
 """The path prefixes that are followed by a key. The other prefixes are followed by a name, such as a lock name."""
 
 LOCK = Requirement(Scope.NAME, (Permission.LOCK,))
@@ -54,6 +55,9 @@ READ_SOME = Requirement(Scope.PREFIX, (Permission.READ,), allows_offline=True)
 LOCK_SOME = Requirement(Scope.PREFIX, (Permission.LOCK,))
 ADMIN_SOME = Requirement(Scope.PREFIX, (Permission.ADMIN,))
 READ_WRITE_PREFIX = Requirement(Scope.WHOLE_PREFIX, (Permission.WRITE, Permission.READ), allows_offline=True)
+READ_NAME = Requirement(Scope.NAME, (Permission.READ,))
+READ_PREFIX = Requirement(Scope.WHOLE_PREFIX, (Permission.READ,))
+ADMIN_PREFIX = Requirement(Scope.WHOLE_PREFIX, (Permission.ADMIN,))
 READ_ALL = Requirement(Scope.EVERYTHING, (Permission.READ,))
 ADMIN = Requirement(Scope.EVERYTHING, (Permission.ADMIN,))
 PER_OPERATION = Requirement(Scope.EACH)
@@ -74,6 +78,7 @@ def build_route_table(service: HttpService, streams: WatchStreams) -> RouteTable
         by_prefix=_key_routes(service) | _lock_routes(service) | _named_admin_routes(service),
         by_path=(
             _multi_key_routes(service, streams)
+            | _policy_routes(service)
             | _cluster_routes(service)
             | _snapshot_and_token_routes(service)
             | _node_routes(service, reference)
@@ -113,7 +118,26 @@ def _key_routes(service: HttpService) -> RouteGroup:
     }
     for spec in ATOMIC:
         routes[spec.path] = write(spec, partial(atomic_operations.serve, spec), check_headers=_accepts_json)
+    routes[f"{paths.HISTORY}/"] = {
+        **_get_and_head(Route(history.list_entries, READ_NAME, "page", parsers["history"], decode_key, _no_body)),
+        "DELETE": Route(history.erase, ADMIN_NAME, "batch", parsers["erase"], decode_key, _no_body),
+    }
     return routes
+
+
+def _policy_routes(service: HttpService) -> RouteGroup:
+    """Return the routes that manage policies, and the one that plans the rollback of a prefix."""
+    parsers = service.query_parsers
+    return {
+        paths.POLICIES: {
+            **_get_and_head(Route(history.list_policies, ADMIN_SOME, NODE, parsers["policies"], None, _no_body)),
+            "PUT": Route(history.set_policy, ADMIN_PREFIX, NODE, parsers["policy"], None, _json_body),
+            "DELETE": Route(history.remove_policy, ADMIN_PREFIX, NODE, parsers["policy"], None, _no_body),
+        },
+        paths.HISTORY: _get_and_head(
+            Route(history.plan_rollback, READ_PREFIX, "page", parsers["rollback"], None, _no_body)
+        ),
+    }
 
 
 def _lock_routes(service: HttpService) -> RouteGroup:

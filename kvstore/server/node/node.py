@@ -229,6 +229,8 @@ class Node:
         if not state.is_joining:
             await self._cluster.start()
             self._tasks.spawn(self._cluster.restorer.follow_marker(), "follow the restore marker")
+            self._tasks.spawn(self._cluster.policies.run(), "refresh the policies")
+            self._tasks.spawn(self._cluster.history.run(), "remove old history entries")
         self._view.mark_started()
         if state.is_member and not state.is_founding:
             await poll_until(lambda: not self._view.not_ready_reasons(), READY_WAIT_S, READY_POLL_S)

@@ -210,7 +210,7 @@ async def transact(
     protocol = max((spec_of_action(edit.action).protocol for _, edit in edits if edit.action is not None), default=0)
     request = TransactionRequest(edits, needed, left_s, idempotency_key, [], too_large, sizes, protocol)
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
-    match recorded or await context.service.backend.transact(request):
+    match recorded or await context.service.backend.transact(request, context.caller.name):
         case TxnKeyReused() as found:
             return atomic_writes.replay(context, found, fingerprints, len(edits))
         case TxnCompleted(txn_result, replicas, is_replay):

@@ -293,7 +293,7 @@ class BatchRun:
             on_outcomes([(position, rejection) for position in range(len(group))])
             return
         try:
-            self._backend.begin_writes([request for _, request in group], left_s, on_outcomes)  # type: ignore[misc]
+            self._backend.begin_writes([request for _, request in group], left_s, on_outcomes, self._caller.name)  # type: ignore[misc]
         except Exception as error:
             for item in group:
                 self._on_outcome(item, error)
@@ -312,7 +312,7 @@ class BatchRun:
             if isinstance(request, ReadRequest):
                 self._backend.begin_read(request, on_outcome)
             else:
-                self._backend.begin_write(request, on_outcome)
+                self._backend.begin_write(request, on_outcome, self._caller.name)
         except Exception as error:
             on_outcome(error)
 

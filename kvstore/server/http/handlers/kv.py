@@ -233,7 +233,8 @@ class KeyHandlers:
         preconditions, a second attempt writes on the condition that the key still has it.
         """
         if preconditions is None:
-            self._backend.begin_write(write, partial(context.build_and_send, self._write_response, context, write))
+            respond = partial(context.build_and_send, self._write_response, context, write)
+            self._backend.begin_write(write, respond, context.caller.name)
             return
 
         def on_first_outcome(outcome: WriteOutcome) -> None:  # not recursive, which would be a reference cycle
@@ -241,11 +242,10 @@ class KeyHandlers:
                 context.build_and_send(self._write_response, context, write, outcome)
             else:
                 again = replace(write, condition=found)
-                self._backend.begin_write(
-                    again, lambda outcome: context.build_and_send(self._write_response, context, write, outcome)
-                )
+                respond = partial(context.build_and_send, self._write_response, context, write)
+                self._backend.begin_write(again, respond, context.caller.name)
 
-        self._backend.begin_write(write, on_first_outcome)
+        self._backend.begin_write(write, on_first_outcome, context.caller.name)
 
     def _write_response(self, context: RequestContext, write: WriteRequest, outcome: WriteOutcome) -> Response:
         """Build the response to a write from its outcome. Raises Problem if the write failed."""

@@ -13,6 +13,7 @@ from contextlib import aclosing
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.validation import invalid_parameter
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
 from kvstore.server.http.admission.bulk_pacing import BUSY_STEP_KEYS
@@ -20,6 +21,7 @@ from kvstore.server.http.handlers.batch_run import prepare_deletes
 from kvstore.server.http.handlers.listing import readable_page
 from kvstore.server.http.parsing.conditions import reject_conditions
 from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.failures import NEEDS_STRONG
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import batch_receipt
 from kvstore.server.http.responses.response import Response, json_response
@@ -38,6 +40,8 @@ PAGE_TIMEOUT_FRACTION = 0.1
 """Larger pages cost less per key, but delay other requests for longer. The pages of a request therefore grow from
 LIST_LIMIT_MAX keys until one takes PAGE_S, or this fraction of the timeout, or has PAGE_KEYS_MAX keys.
 """
+HISTORY_PAGE_KEYS = 128
+"""The size of a page if keys have history, which makes each delete about ten times as expensive."""
 _Page = tuple[dict[bytes, int], bytes | None]
 """The keys of one page with the sizes of their values, and the key after which the next page starts."""
 
@@ -49,6 +53,10 @@ async def delete(context: RequestContext) -> Response:
             "prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true"
         )
     reject_conditions(context.request.headers)
+    if context.params.level is not Level.STRONG and context.service.backend.has_history_under(
+        context.params.prefix.encode()
+    ):
+        raise invalid_parameter("consistency", NEEDS_STRONG)
     await context.read_body(0)
     scan = _PrefixScan(context)
     deleted = 0
@@ -130,6 +138,8 @@ class _PrefixScan:
     async def _read(self, after: bytes, bytes_max: int | None) -> _Page:
         context = self._context
         page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else self._page_keys
+        if context.service.backend.has_history_under(context.params.prefix.encode()):
+            page_keys = min(page_keys, HISTORY_PAGE_KEYS)
         page = await readable_page(context, after, context.params.limit or page_keys, "deleted")
         sizes = {row.key: row.size for row in page.entries}
         if bytes_max is not None and sum(sizes.values()) > bytes_max:

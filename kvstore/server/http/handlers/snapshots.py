@@ -12,9 +12,11 @@ from msgspec import Meta, MsgspecError, Struct, msgpack
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotPage
+from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS, KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
+from kvstore.cluster.model.policies import POLICIES_KEY, PolicyTable
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.snapshots.errors import SnapshotError, SnapshotGone, TooFewReplicas
@@ -35,6 +37,7 @@ SMALL_BODY_BYTES_MAX = 4 * KEY_BYTES_MAX
 BACKED_UP_REGISTERS = (
     (Permission.LOCK, "locks and votes", (LOCK_PREFIX, VOTE_PREFIX, RESTORE_KEY)),
     (Permission.ADMIN, "tokens", (TOKENS_KEY,)),
+    (Permission.READ, "policies and history", POLICY_AND_HISTORY_KEYS),
 )
 """The internal keys that a backup includes, as (required permission, description, key prefixes)."""
 _PACKED_HEADERS = f"Content-Type: {PACKED_SNAPSHOT_TYPE}\r\n{NOSNIFF}Cache-Control: no-store\r\n"
@@ -131,6 +134,8 @@ async def restore(context: RequestContext) -> Response:
         await backend.restoring.restore_part(part)
         if rows:
             await tokens.add_missing(backend.register(TOKENS_KEY), rows, STEP_TIMEOUT_S)
+        if any(entry.key == POLICIES_KEY for entry in part.entries):
+            await backend.policies.announce(STEP_TIMEOUT_S / 2)  # A member that is down reads them when it returns.
     except (TooFewReplicas, RegisterError) as error:
         reason = error if isinstance(error, TooFewReplicas) else "too few members replied"
         if part.entries or part.is_last:
@@ -195,6 +200,9 @@ def _validate_part(part: RestorePart, value_bytes_max: int) -> list[tokens.Token
     for content_type in {item.content_type for item in part.entries if item.content_type or item.is_user_value}:
         validation.content_type(content_type)
     try:
+        PolicyTable.decode(next((item.value for item in part.entries if item.key == POLICIES_KEY), None))
         return tokens.decode(next((item.value for item in part.entries if item.key == TOKENS_KEY), None))
     except MsgspecError as error:
-        raise validation.invalid_parameter("entries", f"the token table in the backup is corrupt: {error}") from None
+        raise validation.invalid_parameter(
+            "entries", f"the tokens or policies in the backup are corrupt: {error}"
+        ) from None

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
 from typing import Any
@@ -92,6 +94,9 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     """The oldest version of the key that the request may see, or 0 for no limit."""
     newer_than: int = 0
     """A read responds 304 unless the key's version is newer than this version. 0 means no such condition."""
+    before: int = 0
+    version: int = 0
+    at_ms: int = 0
     keep_ttl: bool = False
     idempotency: str = ""
     integers: tuple[tuple[str, int], ...] = ()
@@ -191,7 +196,7 @@ class QueryParser:
         return QueryParams(level, reads, writes, **self._defaults | renamed)
 
 
-_FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms"}
+_FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms", "at": "at_ms"}
 
 
 def query_parsers(level: Level) -> Mapping[str, QueryParser]:
@@ -224,6 +229,11 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "election": QueryParser("an election", ("timeout",), level),
         "snapshot": QueryParser("a request to drop a snapshot", ("saved",), level),
         "locks": QueryParser("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
+        "policy": QueryParser("a policy", ("prefix", "timeout"), level, required="prefix"),
+        "policies": QueryParser("a list of policies", ("timeout",), level),
+        "history": QueryParser("a history", ("limit", "before", "version", "timeout"), level),
+        "erase": QueryParser("a request to erase a history", ("timeout",), level),
+        "rollback": QueryParser("a rollback plan", ("prefix", "at", "after", "timeout"), level, required="at"),
         "token": QueryParser("a token", ("timeout",), level),
         "none": QueryParser("this route", (), level),
     }
@@ -291,6 +301,14 @@ def _version(name: str, text: str) -> int:
         raise invalid_parameter(name, str(error)) from None
 
 
+def _time_ms(text: str) -> int:
+    with suppress(ValueError, OverflowError):
+        # An unescaped plus sign has been decoded as a space.
+        if (time := datetime.fromisoformat(re.sub(r" (?=\d\d:\d\d$)", "+", text.upper()))).tzinfo is not None:
+            return (time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
+    raise invalid_parameter("at", f"{text!a:.40} is not a time with a zone, such as 2030-01-31T12:00:00Z")
+
+
 def _idempotency(text: str) -> str:
     if text in ("required", "auto", "logged"):
         return text
@@ -331,7 +349,8 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
         name: partial(_boolean, name)
         for name in ("values", "reverse", "versions", "different", "details", "keep-ttl", "all", "saved", "heartbeat")
     },
-    **{name: partial(_version, name) for name in ("at-least", "newer-than")},
+    **{name: partial(_version, name) for name in ("at-least", "newer-than", "before", "version")},
+    "at": _time_ms,
     "idempotency": _idempotency,
     "snapshot": _snapshot,
     "release": partial(_boolean, "release"),

@@ -6,6 +6,7 @@ from typing import Any, assert_never
 
 from kvstore.api.error_mapping import conflict_error
 from kvstore.api.sessions import version_lost_error
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model import requests
 from kvstore.errors import Outcome
 from kvstore.server.backend.cluster_view import ClusterView
@@ -18,11 +19,13 @@ _NotApplied = (
     | requests.InvalidFence
     | requests.NodeOverloaded
     | requests.NoDiskSpace
+    | requests.PolicyViolation
     | requests.ReplicasUnavailable
 )
 Failure = _NotApplied | requests.TimedOut | requests.Unknown
 KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
 READ_BEFORE_RETRY = "The write may have been applied, or may still be applied later. Read the key before you retry."
+NEEDS_STRONG = "a policy keeps the history of these keys, so they accept only strong writes; nothing was written"
 RETRY_AFTER_S_MAX = 5.0
 """The longest delay that is suggested after a queue has rejected a request. One slow write can inflate a queue's
 estimate to minutes, and a client gives up at once if the delay exceeds its timeout.
@@ -57,6 +60,8 @@ def failure_problem(
         case requests.NoDiskSpace(reason=reason):
             detail = f"{reason}. Nothing was {verb}. Other nodes may have free disk space."
             return Problem("disk-full", detail, outcome=no_change)
+        case requests.PolicyViolation():
+            return _policy_problem(outcome)
         case requests.ReplicasUnavailable(needed=needed, got=got, reason=reason):
             if reason:
                 detail = f"this node cannot serve the request now ({reason}). Nothing was {verb}. Try another node."
@@ -73,16 +78,25 @@ def failure_problem(
             )
             detail = f"Timeout: {got} of {_required_replicas(needed)} replied in time. {advice}"
             return Problem("timeout", detail, outcome="none", needed=needed, got=got)
-        case requests.Unknown(is_id_reused=True):
-            return idempotency_key_reused()
-        case requests.Unknown(needed=needed, got=got, version=version):
-            detail = f"Outcome unknown: {got} of {_required_replicas(needed)} acknowledged the write. {unknown_advice}"
-            fields: dict[str, Any] = {}
-            if verb == "written":  # The client can compare this version with the key's to see if the write was applied.
-                fields["version"] = None if version is None else version_text(version)
-            return Problem("outcome-unknown", detail, outcome="unknown", needed=needed, got=got, **fields)
+        case requests.Unknown():
+            return idempotency_key_reused() if outcome.is_id_reused else _unknown_problem(outcome, verb, unknown_advice)
         case _:
             assert_never(outcome)
+
+
+def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Problem:
+    detail = f"Outcome unknown: {outcome.got} of {_required_replicas(outcome.needed)} acknowledged the write. {advice}"
+    fields: dict[str, Any] = {}
+    if verb == "written":  # The client can compare this version with the key's to see if the write was applied.
+        fields["version"] = None if outcome.version is None else version_text(outcome.version)
+    return Problem("outcome-unknown", detail, outcome="unknown", needed=outcome.needed, got=outcome.got, **fields)
+
+
+def _policy_problem(violation: requests.PolicyViolation) -> Problem:
+    if not (limit := violation.value_bytes_max):
+        return Problem.from_error(invalid_parameter("consistency", NEEDS_STRONG))
+    detail = f"Value too large: a policy limits {violation.key.decode()!r:.80} to {limit:,} bytes. Nothing was written."
+    return Problem("too-large", detail, outcome="not-applied", limit=limit)
 
 
 def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Exception, verb: str = "read") -> Problem:

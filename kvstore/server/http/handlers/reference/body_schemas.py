@@ -18,6 +18,7 @@ from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.server.http.handlers import membership
 from kvstore.server.http.handlers.batch_parsing import RawBatchBody
+from kvstore.server.http.handlers.history import PolicyBody
 from kvstore.server.http.handlers.snapshots import SnapshotPageBody
 from kvstore.server.http.handlers.tokens import NewTokenBody
 from kvstore.server.http.parsing.lock_bodies import AcquireBody, BreakBody, CampaignBody, ProposalBody, RenewBody
@@ -47,6 +48,7 @@ BODY_TYPES: dict[str, Any] = {
     "RestorePart": RestorePart,
     "SnapshotEntry": SnapshotEntry,
     "NewToken": NewTokenBody,
+    "NewPolicy": PolicyBody,
 }
 """Maps each OpenAPI schema name to the Python type of a request body, or of a struct nested in a body.
 

@@ -1,0 +1,173 @@
+"""Applies the policies to the writes that this node coordinates. A write with history becomes a transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.operations import (
+    AppendAction,
+    AtomicOperation,
+    InvalidValue,
+    OperationFailed,
+    OperationResult,
+    SetAction,
+)
+from kvstore.cluster.model.requests import (
+    Conflict,
+    PolicyViolation,
+    ReadOk,
+    ReadRequest,
+    ReplicasUnavailable,
+    Unknown,
+    WriteOk,
+    WriteOutcome,
+    WriteRequest,
+)
+from kvstore.cluster.protocol.writes import retries
+from kvstore.cluster.transactions.outcomes import (
+    NotYetSupported,
+    TransactionOutcome,
+    TransactionRequest,
+    TxnCompleted,
+    TxnIdempotencyKey,
+    TxnKeyReused,
+)
+from kvstore.storage.request_log import RequestId
+
+GROUP_KEYS_MAX = 32
+"""The number of unconditional writes of a batch that share one transaction."""
+TRANSITION_MS = 60_000
+"""A request that was created up to this long after its key's policy changed may have run under the earlier policy."""
+WEAK_WAIT_S = 0.25
+"""How long a weak write waits for a new node to read the policies, before it continues without them."""
+
+
+class PolicyEnforcer:
+    """The entry point for writes to keys that start with one of `Policies.prefixes`."""
+
+    def __init__(
+        self,
+        services: NodeServices,
+        policies: Policies,
+        coordinator: Coordinator,
+        transact: Callable[[TransactionRequest], Awaitable[TransactionOutcome]],
+    ) -> None:
+        self._services = services
+        self._policies = policies
+        self._coordinator = coordinator
+        self._transact = transact
+
+    def needs_enforcing(self, request: WriteRequest) -> bool:
+        """Return False if the write may take the ordinary path although its key has one of the prefixes."""
+        if not self._policies.is_loaded:
+            return True
+        policy = self._policies.table.policy_of(request.key)
+        is_too_large = 0 < policy.value_bytes_max < len(request.value or b"")
+        return bool(policy.keep_versions) or is_too_large or self._is_in_transition(request.key, request.request_id)
+
+    def _is_in_transition(self, key: bytes, request_id: RequestId | None) -> bool:
+        """Return True if attempts of the request may have run both as a plain write and as a transaction."""
+        return request_id is not None and any(
+            key.startswith(prefix) and request_id.created_ms < changed_ms + TRANSITION_MS
+            for prefix, changed_ms in self._policies.table.changed_ms.items()
+        )
+
+    def in_groups(self, requests: Sequence[WriteRequest], indexes: Sequence[int]) -> list[Sequence[int]]:
+        """Split the writes at `indexes` into groups for write(). A write that may fail by itself is alone."""
+
+        def can_share(request: WriteRequest) -> bool:
+            policy = self._policies.table.policy_of(request.key)
+            is_too_large = 0 < policy.value_bytes_max < len(request.value or b"")
+            return bool(policy.keep_versions) and not (is_too_large or request.condition.kind)
+
+        shared = [index for index in indexes if can_share(requests[index])]
+        groups = [shared[first : first + GROUP_KEYS_MAX] for first in range(0, len(shared), GROUP_KEYS_MAX)]
+        return [*groups, *([index] for index in sorted({*indexes}.difference(shared)))]
+
+    async def write(self, requests: Sequence[WriteRequest], timeout_s: float, author: str | None) -> list[WriteOutcome]:
+        """Run one write, or a group from in_groups(), and return the outcomes in order."""
+        first = requests[0]
+        is_strong = first.level is Level.STRONG
+        if not self._policies.is_loaded:
+            is_read = await self._policies.refresh(timeout_s / 2 if is_strong else min(timeout_s / 2, WEAK_WAIT_S))
+            if is_strong and not is_read:
+                return [ReplicasUnavailable(first.needed, 0, ())]
+            if not is_read or not self.needs_enforcing(first):
+                return [
+                    await self._coordinator.write(replace(first, timeout_s=timeout_s if is_read else timeout_s / 2))
+                ]
+        if not is_strong:
+            policy = self._policies.table.policy_of(first.key)
+            return [PolicyViolation(first.key, 0 if policy.keep_versions else policy.value_bytes_max)]
+        operations = [(request.key, _operation_of(request)) for request in requests]
+        match await self.transact(TransactionRequest(operations, first.needed, timeout_s), author):
+            case TxnCompleted(TxnApplied(results), replicas):
+                return [WriteOk(result.version, len(replicas), replicas) for result in results]
+            case TxnCompleted(OperationFailed(_, Conflict() as conflict), replicas):
+                return [replace(conflict, acks=len(replicas), replicas=replicas)] * len(requests)
+            case TxnCompleted() | TxnKeyReused() | NotYetSupported():  # Only the last can occur, after a downgrade.
+                return [ReplicasUnavailable(first.needed, 0, (), "a member runs an older release")] * len(requests)
+            case failure:
+                return [failure] * len(requests)
+
+    async def transact(self, request: TransactionRequest, author: str | None) -> TransactionOutcome:
+        """Run a transaction or an atomic operation under the policies of its keys."""
+        if not self._policies.is_loaded and not await self._policies.refresh(request.timeout_s / 2):
+            return ReplicasUnavailable(request.needed, 0, ())
+        table = self._policies.table
+        policies = {key: table.policy_of(key) for key, operation in request.operations if operation.writes}
+        operations = list(request.operations)
+        for index, (key, operation) in enumerate(operations):
+            if operation.writes and (limit := policies[key].value_bytes_max):
+                action = operation.action
+                if isinstance(action, SetAction) and len(action.value or b"") > limit:
+                    return PolicyViolation(key, limit)
+                if isinstance(action, AppendAction) and limit < action.bytes_max:
+                    operations[index] = key, replace(operation, action=replace(action, bytes_max=limit))
+        history = {key: policy for key, policy in policies.items() if policy.keep_versions}
+        limited = replace(request, operations=operations, history=history, author=author)
+        key, operation = operations[0]
+        if operation.request_id is not None and (history or self._is_in_transition(key, operation.request_id)):
+            outcome = await self._transact_once(limited, operation.request_id)
+        else:
+            outcome = await self._transact(limited)
+        match outcome:
+            case TxnCompleted(OperationFailed(index, InvalidValue("too-large"))) if (
+                operations[index] != request.operations[index]
+            ):
+                return PolicyViolation(operations[index][0], policies[operations[index][0]].value_bytes_max)
+        return outcome
+
+    async def _transact_once(self, request: TransactionRequest, request_id: RequestId) -> TransactionOutcome:
+        """Run a single write as a transaction, whose record recognises retries in place of the key's request log."""
+        ((key, operation),) = request.operations
+        if self._services.context.ballots.now_ms() - request_id.created_ms > retries.RETENTION_MS:
+            return Unknown(request.needed, 0, (), None)
+        if self._is_in_transition(key, request_id):
+            found = await self._coordinator.read(ReadRequest(key, Level.STRONG, request.needed, request.timeout_s / 2))
+            if not isinstance(found, ReadOk):
+                return ReplicasUnavailable(request.needed, 0, ())
+            if (logged := retries.logged_outcome(found.record, request_id, found.replicas)) is not None:
+                result = OperationResult(logged.version, 0, 0) if isinstance(logged, WriteOk) else logged
+                applied = TxnApplied([result]) if isinstance(result, OperationResult) else OperationFailed(0, result)
+                return TxnCompleted(applied, found.replicas)
+        name = msgpack.encode((key, request_id.client, request_id.number))
+        idempotency_key = TxnIdempotencyKey(name, msgpack.encode(request_id), True, created_ms=request_id.created_ms)
+        operations = [(key, replace(operation, request_id=None))]
+        outcome = await self._transact(replace(request, operations=operations, idempotency_key=idempotency_key))
+        return Unknown(request.needed, 0, (), None, is_id_reused=True) if isinstance(outcome, TxnKeyReused) else outcome
+
+
+def _operation_of(request: WriteRequest) -> AtomicOperation:
+    action = SetAction(request.value, request.content_type)
+    return AtomicOperation(
+        action, request.condition, None, request.fence, request.ttl_ms, request_id=request.request_id
+    )

@@ -1,0 +1,122 @@
+"""Keeps this node's copy of the policies, and puts a changed policy into force on all members.
+
+A write only consults the copy, so a node without a majority still serves weak writes. That is safe because a change is
+reported as done only after every member has the new table on its disk. A node with a new data directory reads the table
+before its first write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvstore.cluster.coordination.reading.listing import ReadFunction
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.register import Register
+from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
+from kvstore.cluster.model.requests import ReadOk, ReadRequest
+from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
+from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
+
+SAVED_POLICIES = "policies"
+"""The node metadata key that stores the node's copy of the PolicyTable."""
+REFRESH_INTERVAL_S = 10.0
+"""How often a node reads the table, which completes a change that was interrupted."""
+RETRY_S = 0.25
+READ_TIMEOUT_S = 2.0
+
+
+class TooManyPolicies(Exception):
+    pass
+
+
+class Policies:
+    def __init__(self, services: NodeServices, read: ReadFunction, register: Register) -> None:
+        self._services = services
+        self._read = read
+        self._register = register
+        self._version = 0
+        self._saved = services.engine.metadata.get(SAVED_POLICIES)
+        self.table = PolicyTable.decode(self._saved)
+        self.prefixes: tuple[bytes, ...] = ()
+        """Writes to other keys need no attention."""
+        self._update_prefixes()
+
+    @property
+    def is_loaded(self) -> bool:
+        return self._saved is not None
+
+    def _update_prefixes(self) -> None:
+        changed = self.table.recent_changes(self._services.context.ballots.now_ms())
+        self.prefixes = (*{*self.table.by_prefix, *changed},) if self.is_loaded else (b"",)
+
+    async def refresh(self, timeout_s: float = READ_TIMEOUT_S) -> bool:
+        """Read the table and adopt it. Return False if no majority of its replicas replied."""
+        found = await self._read(ReadRequest(POLICIES_KEY, Level.STRONG, self._services.topology().majority, timeout_s))
+        if not isinstance(found, ReadOk):
+            return False
+        version, value = (found.record.version, found.record.value or b"") if found.record else (0, b"")
+        if version >= self._version:
+            self._version = version
+            if value != self._saved:
+                self._saved = value
+                self.table = PolicyTable.decode(value)
+                self._services.commits.set_metadata(SAVED_POLICIES, value)
+        self._update_prefixes()
+        return True
+
+    async def run(self) -> None:
+        while True:
+            is_read = await self.refresh()
+            await asyncio.sleep(REFRESH_INTERVAL_S if is_read else RETRY_S)
+
+    async def handle(self, request: AdoptPolicies, respond: Respond, token: int) -> None:
+        if await self.refresh():
+            await self._services.commits.wait(self._services.commits.ticket)
+            respond(token, PoliciesAdopted(self._services.topology().epoch))
+        else:
+            respond(token, Unhealthy("this node cannot read the policies"))
+
+    async def change(self, prefix: bytes, policy: Policy | None, timeout_s: float) -> bool:
+        """Store a prefix's policy, or remove it, and return True if the prefix had one. Call announce() afterwards.
+
+        Raises RegisterError or TooManyPolicies.
+        """
+        now_ms = self._services.context.ballots.now_ms()
+        had_policy = False
+
+        def apply(value: bytes | None, _: int) -> bytes | None:
+            nonlocal had_policy
+            table = PolicyTable.decode(value)
+            had_policy |= prefix in table.by_prefix
+            changed = table.with_policy(prefix, policy, now_ms)
+            is_needed = changed.by_prefix != table.by_prefix and len(changed.by_prefix) <= POLICIES_MAX
+            return changed.encode() if is_needed else None
+
+        stored = PolicyTable.decode((await self._register.change(apply, timeout_s)).value)
+        if stored.by_prefix.get(prefix) != policy:
+            raise TooManyPolicies
+        return had_policy
+
+    async def announce(self, timeout_s: float) -> tuple[str, ...]:
+        """Make all members adopt the stored table. Return the names of those that have not confirmed it in time."""
+        now_s = self._services.context.clock.monotonic_s
+        deadline_s = now_s() + timeout_s
+        while True:
+            missing = await self._announce_once(deadline_s - now_s())
+            if not missing or now_s() + 2 * RETRY_S > deadline_s:
+                return missing
+            await asyncio.sleep(RETRY_S)
+
+    async def _announce_once(self, timeout_s: float) -> tuple[str, ...]:
+        topology = self._services.topology()
+        requests = dict.fromkeys(topology.by_node_id, AdoptPolicies())
+        replies = await broadcast(self._services.context.transport, requests, timeout_s)
+        return topology.names(
+            [
+                node_id
+                for node_id, reply in replies.items()
+                if not isinstance(reply, PoliciesAdopted) or reply.epoch > topology.epoch
+            ]
+        )

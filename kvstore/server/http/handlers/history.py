@@ -1,0 +1,182 @@
+"""Handles /v1/policies and /v1/history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any, cast
+
+from msgspec import Meta, Struct
+
+from kvstore.api.durations import shortest_duration_text
+from kvstore.api.error_mapping import rfc3339
+from kvstore.api.limits import TTL_S_MAX, VALUE_BYTES_CEILING
+from kvstore.api.paths import value_fields
+from kvstore.api.validation import invalid_parameter
+from kvstore.cluster.history.policies import TooManyPolicies
+from kvstore.cluster.model.history import Entry, History
+from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
+from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
+from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
+from kvstore.server.auth.permissions import NameRange, Permission
+from kvstore.server.http.parsing.json_bodies import decode_strictly
+from kvstore.server.http.parsing.parameters import duration_ms
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.failures import Failure, failure_problem
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
+from kvstore.storage.ballot import version_text
+
+BODY_BYTES_MAX = 1_024
+REPEAT = "It is safe to repeat the request."
+
+
+class PolicyBody(Struct, forbid_unknown_fields=True):
+    """The body of PUT /v1/policies."""
+
+    keep_versions: Annotated[
+        Annotated[int, Meta(ge=1, le=KEEP_VERSIONS_MAX)] | None,
+        Meta(description="The number of history entries to keep for each key, including the current value."),
+    ] = None
+    keep_for: Annotated[
+        str | None,
+        Meta(
+            description="How long to keep an entry after a newer one has replaced it, such as `30d`, up to ten years. "
+            "Without `keep_versions`, up to 1,000 entries are kept.",
+            extra_json_schema={"override": {"anyOf": [{"use": "token lifetime"}, {"type": "null"}]}},
+        ),
+    ] = None
+    value_bytes_max: Annotated[
+        Annotated[int, Meta(ge=1, le=VALUE_BYTES_CEILING)] | None,
+        Meta(description="The largest value that may be written. The node's own limit applies too."),
+    ] = None
+
+
+async def list_policies(context: RequestContext) -> Response:
+    with _errors("read"):
+        table = PolicyTable.decode(await context.service.backend.register(POLICIES_KEY).read(context.params.timeout_s))
+    ranges = context.caller.permissions.permitted_ranges
+    visible = [item for item in table.by_prefix.items() if ranges(Permission.ADMIN, item[0]) == [NameRange(item[0])]]
+    return json_response({"policies": [_describe_policy(*item) for item in visible]})
+
+
+async def set_policy(context: RequestContext) -> Response:
+    body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, PolicyBody))
+    keep_for_ms = 0 if body.keep_for is None else duration_ms("keep_for", body.keep_for)
+    if body.keep_for is not None and not 0 < keep_for_ms <= 1000 * TTL_S_MAX:
+        raise invalid_parameter("keep_for", "the time must be above 0 and at most ten years")
+    if body == PolicyBody():
+        raise invalid_parameter("body", "set at least one of keep_versions, keep_for and value_bytes_max")
+    policy = Policy(body.keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX), keep_for_ms, body.value_bytes_max or 0)
+    described = _describe_policy(context.params.prefix.encode(), policy)
+    context.audit_entries = [described]
+    await _change_policy(context, policy)
+    return json_response(described)
+
+
+async def remove_policy(context: RequestContext) -> Response:
+    await context.read_body(0)
+    return json_response({"removed": await _change_policy(context, None)})
+
+
+async def _change_policy(context: RequestContext, policy: Policy | None) -> bool:
+    """Change the policy of the request's prefix on all members, and return True if the prefix had one."""
+    backend = context.service.backend
+    timeout_s = context.params.timeout_s
+    if "\0" in context.params.prefix:
+        raise invalid_parameter("prefix", "a key cannot contain NUL")
+    context.exclude_from_latency()
+    with _errors("changed"):
+        policies = backend.policies
+        down, older = await backend.members_without(POLICY_PROTOCOL)
+        if older:
+            detail = f"an older release is running on {', '.join(older)}. Nothing was changed. Upgrade all nodes first."
+            raise Problem("not-yet-supported", f"Not supported yet: {detail}")
+        if down:
+            detail = (
+                f"every member must confirm a policy, but {', '.join(down)} cannot be reached. Nothing was changed."
+            )
+            raise Problem("quorum-unavailable", f"Member unavailable: {detail}")
+        try:
+            had_policy = await policies.change(context.params.prefix.encode(), policy, timeout_s / 2)
+        except TooManyPolicies:
+            raise invalid_parameter("prefix", f"the cluster already has {POLICIES_MAX} policies; remove one") from None
+    if missing := await policies.announce(timeout_s / 2):
+        detail = f"Outcome unknown: the change is stored, but may not be in force yet on {', '.join(missing)}. {REPEAT}"
+        raise Problem("outcome-unknown", detail, outcome="unknown")
+    return had_policy
+
+
+async def list_entries(context: RequestContext) -> Response:
+    params = context.params
+    context.exclude_from_latency()
+    with _errors("read"):
+        history = context.service.backend.history
+        page = await history.entries(context.name, params.before, params.version, params.limit, params.timeout_s)
+    if page is None:
+        raise _no_history()
+    entries, below = page
+    following = {"next": version_text(below)} if below else {}
+    return json_response({"key": context.name.decode(), "entries": list(map(_describe_entry, entries)), **following})
+
+
+async def erase(context: RequestContext) -> Response:
+    await context.read_body(0)
+    context.exclude_from_latency()
+    with _errors("changed"):
+        history = context.service.backend.history
+        erased = await history.remove(context.name, lambda found: History(found.key), context.params.timeout_s)
+    return json_response({"erased": erased})
+
+
+async def plan_rollback(context: RequestContext) -> Response:
+    params = context.params
+    context.exclude_from_latency()
+    with _errors("read"):
+        history = context.service.backend.history
+        page = await history.plan_rollback(
+            params.prefix.encode(), params.at_ms, params.after.encode(), params.timeout_s
+        )
+    if page is None:
+        raise _no_history()
+    steps, after = page
+    changes = [
+        {"key": step.key.decode(), "version": step.version and version_text(step.version), "action": step.action}
+        | ({} if step.entry is None else {"entry": _describe_entry(step.entry)})
+        for step in steps
+    ]
+    return json_response({"changes": changes} | ({"next": after.decode()} if after else {}))
+
+
+@contextmanager
+def _errors(verb: str) -> Iterator[None]:
+    try:
+        yield
+    except MayBeChanged:
+        raise Problem(
+            "outcome-unknown", f"Outcome unknown: too few replicas replied. {REPEAT}", outcome="unknown"
+        ) from None
+    except RegisterError as error:
+        raise failure_problem(cast(Failure, error.reason), verb) from None
+
+
+def _no_history() -> Problem:
+    detail = "Not found: no history is kept here. Turn it on with `kvstore policy set PREFIX --keep-versions 20`."
+    return Problem("not-found", detail, outcome="none")
+
+
+def _describe_policy(prefix: bytes, policy: Policy) -> dict[str, Any]:
+    return {
+        "prefix": prefix.decode(),
+        "keep_versions": policy.keep_versions or None,
+        "keep_for": shortest_duration_text(policy.keep_for_ms / 1000) if policy.keep_for_ms else None,
+        "value_bytes_max": policy.value_bytes_max or None,
+    }
+
+
+def _describe_entry(entry: Entry) -> dict[str, Any]:
+    fields = {"version": version_text(entry.version), "time": rfc3339(entry.time_ms), "token": entry.token}
+    if entry.value is None:
+        return fields | {"deleted": True}
+    expiry = {"expires_at": rfc3339(entry.expires_at_ms)} if entry.expires_at_ms else {}
+    return {**fields, "deleted": False, "content_type": entry.content_type, **expiry, **value_fields(entry.value)}
