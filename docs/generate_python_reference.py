@@ -39,6 +39,7 @@ SECTIONS = {
     "Watches": ("Watch", "Event"),
     "Registered keys": ("Registration",),
     "Results": ("Value", "Written", "Entry", "Receipt"),
+    "History and policies": ("HistoryEntry", "RollbackStep", "Policy"),
     "Operations of batches and transactions": (*STEPS, "Compare"),
     "Type aliases": ("Consistency", "Count", "Duration", "Operation", "EntryWithValue", "PutEvent", "RemovalEvent"),
     "Errors": tuple(name for name in vars(import_module("kvstore.errors")) if name in kvstore.__all__),
@@ -56,8 +57,10 @@ PRIVATE_ALIASES = {
     "File": "str | os.PathLike[str]",
     "LockInfos": "list[LockInfo]",
     "MaybeVersioned": "Value | Written | Entry | None",
+    "Policies": "list[Policy]",
     "prefixes.Progress": "Callable[[int], object]",
     "TxnStep": " | ".join(STEPS),
+    "Versioned": "Value | Written | Entry",
     "UpdateFunction": "Callable[[Value | None], bytes | str | None]",
 }
 """What to print for the type aliases that appear in signatures, but that `import kvstore` does not offer."""

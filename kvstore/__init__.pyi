@@ -53,10 +53,13 @@ from kvstore.values import Duration as Duration
 from kvstore.values import Entry as Entry
 from kvstore.values import EntryWithValue as EntryWithValue
 from kvstore.values import Fence as Fence
+from kvstore.values import HistoryEntry as HistoryEntry
 from kvstore.values import Holder as Holder
 from kvstore.values import Leader as Leader
 from kvstore.values import LockInfo as LockInfo
+from kvstore.values import Policy as Policy
 from kvstore.values import Receipt as Receipt
+from kvstore.values import RollbackStep as RollbackStep
 from kvstore.values import Value as Value
 from kvstore.values import Written as Written
 from kvstore.values.operations import *  # noqa: F403 - its __all__ lists the public names

@@ -229,7 +229,10 @@ class ValueMismatch(ConditionFailed):
 
 
 class NotFound(ConditionFailed):
-    """A `Touch` in a transaction failed, because the key does not exist. `get()` returns None for a missing key."""
+    """The key of a `Touch` in a transaction does not exist, or a key has no history or not the requested version in it.
+
+    `get()` returns None for a missing key.
+    """
 
     code = "no-value"
 

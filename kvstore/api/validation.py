@@ -21,6 +21,7 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.cluster.model.operations import DIGITS_MAX, Action, AtomicOperation
+from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, Policy
 from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
@@ -162,6 +163,20 @@ def value_size(size: int, bytes_max: int) -> None:
     if size > bytes_max:
         error = TooLarge(f"Value too large: the limit is {bytes_max:,} bytes. Nothing was written.", limit=bytes_max)
         raise legacy_messages.attach(error, legacy_messages.VALUE_TOO_LARGE)
+
+
+def policy(keep_versions: float | None, keep_for_ms: float | None, value_bytes_max: float | None) -> Policy:
+    """Validate the settings of a policy. A time limit alone keeps the highest possible number of versions."""
+    if keep_versions is None and keep_for_ms is None and value_bytes_max is None:
+        raise invalid_parameter("policy", "it must set keep_versions, keep_for or value_bytes_max")
+    if keep_versions is None and keep_for_ms is not None:
+        keep_versions = KEEP_VERSIONS_MAX
+    size_max = limits.VALUE_BYTES_CEILING
+    return Policy(
+        0 if keep_versions is None else whole_number("keep_versions", keep_versions, 1, KEEP_VERSIONS_MAX),
+        0 if keep_for_ms is None else time_ms("keep_for", keep_for_ms, limits.TTL_S_MIN, limits.TTL_S_MAX),
+        0 if value_bytes_max is None else whole_number("value_bytes_max", value_bytes_max, 1, size_max),
+    )
 
 
 def proposal(candidate: str, value: bytes) -> Proposal:

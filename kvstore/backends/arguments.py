@@ -13,7 +13,7 @@ import operator
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
@@ -130,6 +130,15 @@ def to_seconds(name: str, argument: object) -> float:
     if not seconds > -math.inf:
         raise _invalid_argument(name, f"{argument} is not a number of seconds")
     return seconds
+
+
+def to_unix_ms(name: str, argument: object) -> int:
+    """Convert a datetime to a Unix time in milliseconds, rounded down. Raise BadRequest if it has no time zone."""
+    if not isinstance(argument, datetime):
+        raise TypeError(f"Invalid {name}: it must be a datetime, not {type(argument).__name__}.")
+    if argument.utcoffset() is None:
+        raise _invalid_argument(name, "the time has no time zone; use datetime.now(UTC), or call astimezone() on it")
+    return max(0, (argument - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1))
 
 
 def ttl_seconds(operation: TxnStep) -> float | None:

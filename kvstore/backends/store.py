@@ -127,6 +127,8 @@ class Store(Protocol):
     already passed the type checks in arguments.py.
 
     The methods raise KvstoreError. They raise ValueError or TypeError only for arguments that no backend accepts.
+
+    A store that offers history and policies also has the method `history_store()`, which history.py describes.
     """
 
     timeout_s: float

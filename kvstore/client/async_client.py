@@ -31,7 +31,7 @@ from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
 from kvstore.client.locks.lease_holder import AsyncLeaseHolder
 from kvstore.client.locks.lease_renewer import Clock
 from kvstore.client.methods.batches import AsyncBatches
-from kvstore.client.methods.keys import AsyncKeys
+from kvstore.client.methods.history import AsyncHistory
 from kvstore.client.methods.overloads import WatchOptions
 from kvstore.client.methods.prefixes import AsyncPrefixes
 from kvstore.client.registration import AsyncRegistration
@@ -51,7 +51,7 @@ from kvstore.values import (
 HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
 
 
-class AsyncClient(AsyncKeys, AsyncBatches, AsyncPrefixes):
+class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     """An asynchronous client for a cluster, a local file or etcd.
 
     Create the client with `connect_async()` or `open_async()`. Close the client with `close()`, or use it in an `async

@@ -1,12 +1,13 @@
 """The data types of the client API. Other packages import them from here.
 
-results.py has what calls return, operations.py has the operations of batches and transactions, and arguments.py has the
-types of common arguments. All classes are immutable, compare by their contents, and can be passed to other threads and
-processes.
+results.py and history.py have what calls return, operations.py has the operations of batches and transactions, and
+arguments.py has the types of common arguments. All classes are immutable, compare by their contents, and can be passed
+to other threads and processes.
 """
 
 # ruff: noqa: F403 - A list of the names would have to be kept in step with the modules.
 from kvstore.values.arguments import *
+from kvstore.values.history import *
 from kvstore.values.json_decoding import *
 from kvstore.values.operations import *
 from kvstore.values.operations import AtomicUpdate as AtomicUpdate

@@ -14,7 +14,7 @@ from kvstore.api.paths import COUNT, LISTING
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.responses import Result
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.older_nodes import send_with_new_listing_options
+from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_with_new_listing_options
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import ListOptions, PageCount, ReceivedPage, Snapshot
 from kvstore.errors import Unavailable, Unsupported
@@ -27,7 +27,6 @@ RELEASE_TIMEOUT_S = 0.5
 """The timeout for freeing a snapshot early. It is short, because the caller waits, and an idle snapshot ends anyway."""
 _Continuation = tuple[str | None, str | None]
 """The fields `next` and `snapshot` of a response."""
-_OLDER_MEMBER = "not-yet-supported"
 _decode_packed = msgpack.Decoder(PackedPage).decode
 
 
@@ -65,11 +64,11 @@ async def _fetch(
     if snapshot is None:
         response = await send_with_new_listing_options(nodes, request, timeout_s, new_options)
         return responses.decode_response(response, decode, is_read=True)[0]
-    request = replace(request, query={**request.query, "snapshot": snapshot.id or "true"}, lasting_code=_OLDER_MEMBER)
+    request = replace(request, query={**request.query, "snapshot": snapshot.id or "true"}, lasting_code=OLDER_MEMBER)
     try:
         response = await send_with_new_listing_options(nodes, request, timeout_s, [*new_options, "snapshot"])
     except Unavailable as error:
-        if error.code != _OLDER_MEMBER:
+        if error.code != OLDER_MEMBER:
             raise
         raise Unsupported(error.detail, status=error.status, feature="snapshot") from error
 

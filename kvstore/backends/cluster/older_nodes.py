@@ -8,6 +8,9 @@ from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.errors import KvstoreError, Unsupported
 
+OLDER_MEMBER = "not-yet-supported"
+"""The error code of a node that has a feature, but cannot use it until all members have it."""
+
 
 def _is_unknown_path(error: KvstoreError) -> bool:
     return error.status == 404

@@ -43,6 +43,7 @@ from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed,
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.pool.known_members import KnownMembers
+    from kvstore.backends.history import HistoryStore
 
 LOCKS_PAGE_SIZE = "1000"
 """The number of locks to request per page, which is the most that a node returns."""
@@ -316,6 +317,11 @@ class HttpStore:
             if options.idempotency_key is None or not rejects_idempotency_key(error):
                 raise
         return await send(replace(request, headers={**request.headers, "Idempotency-Key": options.idempotency_key}))
+
+    def history_store(self, timeout_s: float) -> HistoryStore:
+        from kvstore.backends.cluster.history import HttpHistory  # noqa: PLC0415 - for a fast CLI start
+
+        return HttpHistory(self._nodes, timeout_s)
 
     # -- locks -----------------------------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ import os
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from datetime import datetime
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack, cast, overload
 
@@ -45,9 +46,11 @@ from kvstore.values import (
     Fence,
     Fencing,
     Get,
+    HistoryEntry,
     Incr,
     Operation,
     Put,
+    RollbackStep,
     TxnStep,
     Value,
     Written,
@@ -400,6 +403,24 @@ class Client(SyncKeys):
         registration = self._async.register(key, value, ttl=ttl, content_type=content_type)
         return Registration(self._run_in_background, registration)
 
+    # -- history and policies --------------------------------------------------------------------------------------
+
+    @_documented_by(AsyncClient.history)
+    def history(self, key: str, *, timeout: Duration | None = None) -> Iterator[HistoryEntry]:
+        """Iterate over the recorded changes of a key, newest first. See AsyncClient.history()."""
+        return self._iterate(partial(self._async._history_page, key, timeout))
+
+    @_documented_by(AsyncClient.plan_rollback)
+    def plan_rollback(self, prefix: str, to: datetime, *, timeout: Duration | None = None) -> Iterator[RollbackStep]:
+        """Iterate over the writes that would return a prefix to an earlier time. See AsyncClient.plan_rollback()."""
+        return self._iterate(partial(self._async._plan_page, prefix, to, timeout))
+
+    rollback = _blocking(AsyncClient.rollback)
+    erase_history = _blocking(AsyncClient.erase_history)
+    set_policy = _blocking(AsyncClient.set_policy)
+    policies = _blocking(AsyncClient.policies)
+    remove_policy = _blocking(AsyncClient.remove_policy)
+
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 
     @_documented_by(AsyncClient.lock)
@@ -438,6 +459,17 @@ class Client(SyncKeys):
         if store.works_between_calls and not self._async._is_open_on(self._background.loop):
             self._run_in_background(self._async._open_store)
         return self._runner.run(work())
+
+    def _iterate(
+        self, read_page: Callable[[str | None], Coroutine[Any, Any, tuple[Sequence[Result], str | None]]]
+    ) -> Iterator[Result]:
+        """Yield the items of all pages. `read_page` takes the cursor that the previous page returned."""
+        cursor = None
+        while True:
+            items, cursor = self._run(partial(read_page, cursor))
+            yield from items
+            if cursor is None:
+                return
 
     def _run_in_background(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         if self._is_async:

@@ -131,7 +131,7 @@ def batch_result_of(operation: Operation, result: Mapping[str, Any], receipt: Re
     `receipt` says which replicas served the batch as a whole.
     """
     if isinstance(operation, Get):
-        value = _value_bytes(result) or b""
+        value = value_bytes_of(result) or b""
         return Value(operation.key, value, result["version"], result["content_type"], result.get("expires_in"), receipt)
     receipt = receipt or Receipt()
     return Written(operation.key, result["version"], receipt.level or "", result["acks"], receipt.n or 0, receipt)
@@ -163,7 +163,7 @@ def _value_from_json(key: str, found: Mapping[str, Any], receipt: Receipt | None
     if "expires_at" in found:
         left_ms = datetime.fromisoformat(found["expires_at"]).timestamp() * 1000 - SystemClock().wall_ms()
         left_s = max(0, left_ms) // 100 / 10
-    return Value(key, _value_bytes(found) or b"", found["version"], found["content_type"], left_s, receipt)
+    return Value(key, value_bytes_of(found) or b"", found["version"], found["content_type"], left_s, receipt)
 
 
 def page_count_of(field: str, response: NodeResponse) -> tuple[int, str | None]:
@@ -176,7 +176,7 @@ def page_of(response: NodeResponse) -> ListPage:
     """Decode one page of a key listing in JSON."""
     body = response.json()
     keys = [
-        asdict(common_prefix_entry(item["key"])) if item.get("is_prefix") else {**item, "value": _value_bytes(item)}
+        asdict(common_prefix_entry(item["key"])) if item.get("is_prefix") else {**item, "value": value_bytes_of(item)}
         for item in body["keys"]
     ]
     return msgspec.convert(
@@ -184,7 +184,7 @@ def page_of(response: NodeResponse) -> ListPage:
     )
 
 
-def _value_bytes(item: Mapping[str, Any]) -> bytes | None:
+def value_bytes_of(item: Mapping[str, Any]) -> bytes | None:
     """Return the value of a JSON item, which is either text (`value`) or base64 (`value_base64`), or None if it has
     none.
     """

@@ -1,0 +1,111 @@
+"""Sends the requests for history and policies to a cluster, and decodes the responses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+from urllib.parse import quote
+
+import orjson
+from msgspec import convert
+
+from kvstore import values
+from kvstore.api.durations import duration_text, parse_duration
+from kvstore.api.error_mapping import rfc3339
+from kvstore.api.paths import HISTORY, POLICIES
+from kvstore.backends.cluster.encoding.requests import JSON
+from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
+from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_skipping_older_nodes
+from kvstore.backends.history import HistoryPage, PlanPage
+from kvstore.cluster.model.policies import Policy
+from kvstore.errors import NotApplied, NotFound, Unsupported
+
+
+class HttpHistory:
+    """The HistoryStore of a cluster.
+
+    A write whose response was lost is not sent again. The delayed first attempt could otherwise erase newer entries or
+    replace a newer policy after the call has returned.
+    """
+
+    def __init__(self, nodes: Nodes, timeout_s: float) -> None:
+        self._nodes = nodes
+        self._timeout_s = timeout_s
+
+    async def entries(self, key: str, before: str | None) -> HistoryPage:
+        return await self._entries(key, {} if before is None else {"before": before})
+
+    async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
+        found, _ = await self._entries(key, {"version": version})
+        return found[0] if found else None
+
+    async def _entries(self, key: str, query: Mapping[str, str]) -> HistoryPage:
+        return await self._send(
+            "GET",
+            _path(key),
+            query,
+            lambda body: ([_entry_of(key, item) for item in body["entries"]], body.get("next")),
+        )
+
+    async def erase(self, key: str) -> int:
+        return await self._send("DELETE", _path(key), {}, lambda body: convert(body["erased"], int))
+
+    async def plan(self, prefix: str, at_ms: int, after: str | None) -> PlanPage:
+        query = {"prefix": prefix, "at": rfc3339(at_ms)} | ({} if after is None else {"after": after})
+        return await self._send(
+            "GET", HISTORY, query, lambda body: ([*map(_step_of, body["changes"])], body.get("next"))
+        )
+
+    async def policies(self) -> list[values.Policy]:
+        return await self._send("GET", POLICIES, {}, lambda body: [*map(_policy_of, body["policies"])])
+
+    async def set_policy(self, prefix: str, policy: Policy) -> None:
+        fields = {
+            "keep_versions": policy.keep_versions,
+            "keep_for": policy.keep_for_ms and duration_text(policy.keep_for_ms / 1000),
+            "value_bytes_max": policy.value_bytes_max,
+        }
+        body = orjson.dumps({name: value for name, value in fields.items() if value})
+        await self._send("PUT", POLICIES, {"prefix": prefix}, _policy_of, body)
+
+    async def remove_policy(self, prefix: str) -> bool:
+        return await self._send("DELETE", POLICIES, {"prefix": prefix}, lambda body: convert(body["removed"], bool))
+
+    async def _send(
+        self, method: str, path: str, query: Mapping[str, str], decode: Callable[[Any], Result], body: bytes = b""
+    ) -> Result:
+        request = Request(method, path, query, JSON if body else {}, body, lasting_code=OLDER_MEMBER)
+        try:
+            response = await send_skipping_older_nodes(
+                self._nodes, request, self._timeout_s, lambda error: "is_unknown_path" in error.fields
+            )
+        except NotApplied as error:
+            if "is_unknown_path" in error.fields or error.code == OLDER_MEMBER:
+                detail = (
+                    "Unsupported feature: a node runs an older release that has no history and no policies. "
+                    "Nothing was done. Upgrade all nodes."
+                )
+                raise Unsupported(detail, status=error.status, feature="history") from error
+            if error.code == "not-found":
+                raise NotFound(error.detail, code=error.code, status=error.status) from None
+            raise
+        return decode_response(response, lambda response: decode(response.json()), is_read=request.is_read)
+
+
+def _path(key: str) -> str:
+    return f"{HISTORY}/{quote(key, safe='/')}"
+
+
+def _entry_of(key: str, item: Mapping[str, Any]) -> values.HistoryEntry:
+    fields = {**item, "key": key, "value": value_bytes_of(item), "content_type": item.get("content_type") or ""}
+    return convert(fields, values.HistoryEntry)
+
+
+def _step_of(item: Mapping[str, Any]) -> values.RollbackStep:
+    entry = _entry_of(item["key"], item["entry"]) if item.get("entry") else None
+    return convert({**item, "entry": entry}, values.RollbackStep)
+
+
+def _policy_of(item: Mapping[str, Any]) -> values.Policy:
+    return convert({**item, "keep_for": item["keep_for"] and parse_duration(item["keep_for"])}, values.Policy)

@@ -1,0 +1,59 @@
+"""The optional interface through which a backend offers the history of keys, and the policies that turn it on."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from kvstore import values
+from kvstore.backends.store import Store
+from kvstore.cluster.model.policies import Policy
+from kvstore.errors import Unsupported
+
+HistoryPage = tuple[list[values.HistoryEntry], str | None]
+"""Entries of one key, newest first, and the `before` argument for the next page, which is None after the last page."""
+PlanPage = tuple[list[values.RollbackStep], str | None]
+"""Steps of a rollback, and the `after` argument for the next page, which is None after the last page."""
+
+
+class HistoryStore(Protocol):
+    """What the method `history_store(timeout_s)` of a Store returns. The client has validated the arguments.
+
+    All calls are strong. A page may be empty although more pages follow. The reads raise NotFound if there is neither a
+    policy nor a recorded history.
+    """
+
+    async def entries(self, key: str, before: str | None) -> HistoryPage:
+        """Return one page of the entries that are older than the version `before`."""
+
+    async def entry(self, key: str, version: str) -> values.HistoryEntry | None: ...
+
+    async def erase(self, key: str) -> int:
+        """Remove the history of a key, and return the number of its entries."""
+
+    async def plan(self, prefix: str, at_ms: int, after: str | None) -> PlanPage:
+        """Return one page of the steps that return the keys with a prefix to their state at a Unix time."""
+
+    async def policies(self) -> list[values.Policy]: ...
+
+    async def set_policy(self, prefix: str, policy: Policy) -> None: ...
+
+    async def remove_policy(self, prefix: str) -> bool:
+        """Remove the policy of exactly this prefix, and return True if there was one."""
+
+
+def history_store_of(store: Store, timeout_s: float | None) -> HistoryStore:
+    """Return a store's history interface, whose calls have this timeout. Raise Unsupported if the store has none."""
+    if not hasattr(store, "history_store"):
+        raise Unsupported(
+            "Unsupported feature: this store has no history and no policies. With an engine such as etcd, each client "
+            "writes directly, so nothing could enforce a policy for all of them. Nothing was done. "
+            "Use a kvstore cluster or a file.",
+            feature="history",
+        )
+    history: HistoryStore = store.history_store(store.timeout_s if timeout_s is None else timeout_s)
+    return history
+
+
+def to_public_policy(prefix: str, policy: Policy) -> values.Policy:
+    keep_for = policy.keep_for_ms / 1000 or None
+    return values.Policy(prefix, policy.keep_versions or None, keep_for, policy.value_bytes_max or None)

@@ -1,0 +1,244 @@
+"""The methods that read the history of keys, restore old values, and manage policies. All of them are strong.
+
+The synchronous client shows these docstrings too, so they must not assume `await`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import datetime
+
+from msgspec import UNSET, UnsetType
+
+from kvstore.api import validation
+from kvstore.backends.arguments import optional, to_int, to_seconds, to_text, to_unix_ms, to_version
+from kvstore.backends.history import HistoryPage, HistoryStore, PlanPage, history_store_of, to_public_policy
+from kvstore.client.methods.keys import AsyncKeys
+from kvstore.client.methods.update import without_idempotency_key
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.errors import NotFound
+from kvstore.storage.ballot import parse_version
+from kvstore.values import (
+    Delete,
+    Duration,
+    HistoryEntry,
+    MaybeVersioned,
+    Policies,
+    Policy,
+    Put,
+    RollbackStep,
+    Versioned,
+    Written,
+)
+
+
+class AsyncHistory(AsyncKeys):
+    """The methods of AsyncClient for history and policies."""
+
+    async def history(self, key: str, *, timeout: Duration | None = None) -> AsyncIterator[HistoryEntry]:
+        """Iterate over the recorded changes of a key, newest first, including its current value and its deletions.
+
+        Changes are recorded only under a prefix for which `set_policy()` has turned history on. The expiry of a TTL is
+        not a change.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            timeout: The time limit in seconds for each page of entries. By default, the call uses the timeout that the
+                client was created with.
+
+        Yields:
+            One `HistoryEntry` per change.
+
+        Raises:
+            NotFound: The key has no history, and no policy turns history on for it.
+            Unsupported: The store is an engine such as etcd, or its nodes run an older release.
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out, and can safely be retried.
+        """
+        before = None
+        while True:
+            entries, before = await self._history_page(key, timeout, before)
+            for entry in entries:
+                yield entry
+            if before is None:
+                return
+
+    async def rollback(
+        self,
+        key: str,
+        version: HistoryEntry | Versioned | str,
+        *,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
+        timeout: Duration | None = None,
+    ) -> Written:
+        """Write a value from a key's history as a new version, with its old content type and without a TTL.
+
+        If the version is a deletion, the key is deleted. The write is strong, whatever the client's default level is.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            version: The version to restore, given as a string, a `HistoryEntry`, or the result of a read or a write.
+            if_match: The version that the key must have now, as for `put()`.
+            timeout: The time limit in seconds for reading the entry, and again for writing it. By default, the call
+                uses the timeout that the client was created with.
+
+        Returns:
+            The new version of the key, and how many replicas have stored it.
+
+        Raises:
+            NotFound: The version is not in the key's history.
+            VersionMismatch: The `if_match` condition does not hold.
+            KvstoreError: The read failed as for `history()`, or the write failed as for `put()`.
+        """
+        key, version = _to_key(key), to_version("version", version)
+        try:
+            parse_version(version)
+        except ValueError as error:
+            raise validation.invalid_parameter("version", str(error)) from None
+        entry = await (await self._history_store(timeout)).entry(key, version)
+        if entry is None:
+            detail = f"Not found: version {version} is not in the key's history. Nothing was written."
+            raise NotFound(detail, code="not-found")
+        write: Put | Delete = Delete(key, if_match)
+        if entry.value is not None:
+            write = Put(key, entry.value, if_match, content_type=entry.content_type)
+        with without_idempotency_key():
+            return await self._write(write, "strong", None, None, timeout)
+
+    async def plan_rollback(
+        self, prefix: str, to: datetime, *, timeout: Duration | None = None
+    ) -> AsyncIterator[RollbackStep]:
+        """Iterate over the writes that would return the keys with a prefix to their state at an earlier time.
+
+        The call changes nothing. To apply a step, write its key with `if_match=step.version`.
+
+        Args:
+            prefix: Plan for the keys that start with this text.
+            to: The time to return to, with a time zone. It is compared with the store's clock, in milliseconds.
+            timeout: The time limit in seconds for each page of steps. By default, the call uses the timeout that the
+                client was created with.
+
+        Yields:
+            One `RollbackStep` per key whose state differs from its state at that time, or may differ from it.
+
+        Raises:
+            NotFound: No key with the prefix has a history, and no policy turns history on for any.
+            KvstoreError: The read failed, as for `history()`.
+        """
+        after = None
+        while True:
+            steps, after = await self._plan_page(prefix, to, timeout, after)
+            for step in steps:
+                yield step
+            if after is None:
+                return
+
+    async def erase_history(self, key: str, *, timeout: Duration | None = None) -> int:
+        """Erase the history of a key, for example after a secret was stored by mistake. The current value stays.
+
+        The call needs the admin permission for the key.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            timeout: The time limit, as for `put()`.
+
+        Returns:
+            The number of erased entries.
+
+        Raises:
+            Unsupported: The store is an engine such as etcd, or its nodes run an older release.
+            NotApplied: The request was rejected or the store was unavailable, and nothing was erased.
+            OutcomeUnknown: The history may or may not have been erased. Repeat the call.
+        """
+        return await (await self._history_store(timeout)).erase(_to_key(key))
+
+    async def set_policy(
+        self,
+        prefix: str,
+        *,
+        keep_versions: int | None = None,
+        keep_for: Duration | None = None,
+        value_bytes_max: int | None = None,
+        timeout: Duration | None = None,
+    ) -> Policy:
+        """Turn on history or limit the size of values for the keys with a prefix, replacing the prefix's old policy.
+
+        The policy is stored with the data, and applies to every client's writes that start after the call returns. A
+        key with history accepts only strong writes. If prefixes are nested, history and the size limit each come from
+        the longest prefix that sets them. In a cluster, the call needs the admin permission for the prefix, and all
+        members must be up.
+
+        Args:
+            prefix: The policy applies to the keys that start with this text. An empty prefix matches all keys.
+            keep_versions: How many entries of each key to keep, including the current one: 1 to 1,000. The default is
+                1,000 if `keep_for` is given. Otherwise the policy does not turn history on.
+            keep_for: How long to keep an entry after a newer one has replaced it. By default there is no time limit.
+            value_bytes_max: The maximum size of a value in bytes. A write of a larger value raises `TooLarge`.
+            timeout: The time limit, as for `put()`.
+
+        Returns:
+            The new policy.
+
+        Raises:
+            BadRequest: No setting is given, a setting is out of range, or the store already has 256 policies.
+            Unsupported: The store is an engine such as etcd, or a node runs an older release.
+            NotApplied: The request was rejected or the store was unavailable, and the policy is unchanged.
+            OutcomeUnknown: The policy may apply to only some writes. Repeat the call.
+        """
+        prefix = _to_prefix(prefix)
+        keep_for_s = optional(to_seconds, "keep_for", keep_for)
+        policy = validation.policy(
+            optional(to_int, "keep_versions", keep_versions),
+            None if keep_for_s is None else keep_for_s * 1000,
+            optional(to_int, "value_bytes_max", value_bytes_max),
+        )
+        await (await self._history_store(timeout)).set_policy(prefix, policy)
+        return to_public_policy(prefix, policy)
+
+    async def policies(self, *, timeout: Duration | None = None) -> Policies:
+        """List the policies of the prefixes for which the caller has the admin permission.
+
+        Args:
+            timeout: The time limit, as for `get()`.
+
+        Returns:
+            The policies, in the byte order of their prefixes.
+
+        Raises:
+            Unsupported: The store is an engine such as etcd, or its nodes run an older release.
+            NotApplied: The request is not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out, and can safely be retried.
+        """
+        return await (await self._history_store(timeout)).policies()
+
+    async def remove_policy(self, prefix: str, *, timeout: Duration | None = None) -> bool:
+        """Remove the policy of a prefix. The recorded history stays until `erase_history()` erases it.
+
+        Args:
+            prefix: The exact prefix that was given to `set_policy()`.
+            timeout: The time limit, as for `put()`.
+
+        Returns:
+            True if the prefix had a policy.
+
+        Raises:
+            KvstoreError: The change failed, as for `set_policy()`.
+        """
+        return await (await self._history_store(timeout)).remove_policy(_to_prefix(prefix))
+
+    async def _history_page(self, key: str, timeout: Duration | None, before: str | None) -> HistoryPage:
+        return await (await self._history_store(timeout)).entries(_to_key(key), before)
+
+    async def _plan_page(self, prefix: str, to: datetime, timeout: Duration | None, after: str | None) -> PlanPage:
+        return await (await self._history_store(timeout)).plan(_to_prefix(prefix), to_unix_ms("to", to), after)
+
+    async def _history_store(self, timeout: Duration | None) -> HistoryStore:
+        return history_store_of(await self._open_store(), optional(to_seconds, "timeout", timeout))
+
+
+def _to_key(key: object) -> str:
+    return validation.key(to_text("a key", key).encode()).decode()
+
+
+def _to_prefix(prefix: object) -> str:
+    return validation.text("prefix", to_text("prefix", prefix).encode(), KEY_BYTES_MAX, bytes_min=0).decode()

@@ -1,0 +1,95 @@
+"""The results of the client calls for history, rollbacks and policies."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Literal
+
+import msgspec
+
+from kvstore.values.json_decoding import ANY_JSON, Decoded, decode_json
+
+
+class HistoryEntry(msgspec.Struct, frozen=True):
+    """One change of a key, as returned by `history()`."""
+
+    key: str
+    """The key that was changed."""
+    version: str
+    """The version that the change gave the key. Pass it to `rollback()` to restore this value."""
+    time: datetime
+    """The time of the change, in UTC."""
+    token: str | None
+    """The name of the access token that made the change.
+
+    The name is None without authentication, in a file, and for a value that was written before the policy was set.
+    """
+    value: bytes | None
+    """The bytes that were written, or None for a deletion."""
+    content_type: str = ""
+    """The media type that was stored with the value. It is empty for a deletion."""
+    expires_at: datetime | None = None
+    """The time at which the value's TTL ends, or None if the value has no TTL."""
+
+    @property
+    def deleted(self) -> bool:
+        """True if the change deleted the key."""
+        return self.value is None
+
+    @property
+    def text(self) -> str | None:
+        """The value decoded as UTF-8, or None for a deletion.
+
+        Raises:
+            UnicodeDecodeError: The value is not valid UTF-8.
+        """
+        return None if self.value is None else self.value.decode()
+
+    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+        """Decode the value as JSON.
+
+        Args:
+            type: The type to check the data against and convert it to, as for `get_json()`.
+
+        Returns:
+            The decoded data.
+
+        Raises:
+            ValueError: The entry is a deletion, or the value is not valid JSON or does not have the type.
+        """
+        if self.value is None:
+            raise ValueError(f"No value for {self.key!r}: version {self.version} is a deletion.")
+        return decode_json(self.key, self.value, type)
+
+
+class RollbackStep(msgspec.Struct, frozen=True):
+    """The write that returns one key to its state at an earlier time, as returned by `plan_rollback()`."""
+
+    key: str
+    """The key to change."""
+    action: Literal["put", "delete", "unknown"]
+    """What the key needs: "put" writes the value of `entry`, and "delete" removes a key that did not exist then.
+
+    The action is "unknown" if the key's history does not reach back to that time.
+    """
+    version: str | None
+    """The key's current version, or None if the key does not exist. Pass it as `if_match` when you apply the step."""
+    entry: HistoryEntry | None = None
+    """The entry whose value to write, or None unless `action` is "put"."""
+
+
+class Policy(msgspec.Struct, frozen=True):
+    """The history settings and the size limit of a prefix, as returned by `set_policy()` and `policies()`."""
+
+    prefix: str
+    """The policy applies to the keys that start with this text."""
+    keep_versions: int | None = None
+    """The maximum number of entries in a key's history, or None if the policy does not turn history on."""
+    keep_for: float | None = None
+    """The seconds for which an entry is kept after a newer one has replaced it, or None for no time limit."""
+    value_bytes_max: int | None = None
+    """The maximum size of a value in bytes, or None if the policy does not limit it."""
+
+
+Policies = list[Policy]
+"""The result of policies(). The alias is needed because the name `list` is a method inside the client classes."""
