@@ -19,6 +19,7 @@ run: $(VENV)/.runs
 # The tests that depend on timing then run one at a time.
 test: SELECTED = and not extended
 test-all: export TMPDIR ?= /tmp
+test-all: rclone
 test test-all: $(VENV)/.develops
 	@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone $(SELECTED)"
 	@$(BIN)/python -m pytest -m "alone $(SELECTED)" $$(grep -rlF --include='test_*.py' mark.alone tests)
@@ -50,15 +51,19 @@ django-test: $(VENV)/.develops
 # the responses. Missing programs are installed in .compat, with micromamba and pip.
 COMPAT_STEPS ?= 10000
 COMPAT_TESTS := tests/e2e/consul/programs
-.PHONY: compat compat-quick-programs
+.PHONY: compat compat-quick-programs rclone
 compat: $(VENV)/.develops
 	@$(COMPAT_TESTS)/install.sh all
 	@$(BIN)/python -m pytest -rs --timeout=900 $(COMPAT_TESTS)/test_*.py $(COMPAT_TESTS)/slow_*.py
 	@$(BIN)/python -m tests.e2e.consul.differential --steps $(COMPAT_STEPS) --store cluster
 
-# Installs only Consul, OpenTofu and Traefik, which the short tests of `make test-all` run.
+# Installs only rclone, Consul, OpenTofu and Traefik, which the short tests of `make test-all` run.
 compat-quick-programs:
 	@$(COMPAT_TESTS)/install.sh quick
+
+# Installs rclone for the test of the backup guide. If that fails, the other tests still run.
+rclone:
+	-@$(COMPAT_TESTS)/install.sh rclone
 
 # Generates valid and invalid requests from /openapi.json, and checks that a node behaves as that document describes.
 description: $(VENV)/.develops

@@ -2,7 +2,8 @@
 # Installs the programs that the tests in this directory run, unless they are already installed. It writes to .compat
 # in the current directory, and the tests find the programs in .compat/bin.
 #
-#   install.sh quick   installs Consul, OpenTofu and Traefik
+#   install.sh rclone  installs only rclone, for the test of the backup guide
+#   install.sh quick   installs rclone, Consul, OpenTofu and Traefik
 #   install.sh vault   installs Consul and Vault
 #   install.sh all     installs all of these, PostgreSQL and Patroni
 set -eu
@@ -79,13 +80,15 @@ install_patroni() {
 }
 
 case ${1:-} in
-  quick | vault | all) ;;
-  *) echo "Usage: $0 quick|vault|all" >&2; exit 2 ;;
+  rclone | quick | vault | all) ;;
+  *) echo "Usage: $0 rclone|quick|vault|all" >&2; exit 2 ;;
 esac
 
 create_directory
 compat=$(cd .compat && pwd -P)
 mkdir -p "$compat/bin"
+[ "$1" = vault ] || install_if_missing rclone rclone
+[ "$1" != rclone ] || exit 0
 install_if_missing consul consul
 if [ "$1" != vault ]; then
   install_if_missing opentofu tofu
