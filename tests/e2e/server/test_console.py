@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
@@ -94,7 +95,7 @@ def follow(page: Page, name: str) -> None:
 def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
     page: Page, cluster: ProxiedCluster
 ) -> None:
-    token = call_as_root(cluster, "POST", "/v1/tokens", {"name": "app", "allow": ["read:app/"]}).json()["token"]
+    token = create_token(cluster, "app", "read:app/")
     page.goto("/")  # Without a token, the home page leads to the sign-in form.
     expect(page.get_by_label("Token")).to_be_visible()
     with page.expect_response(re.compile("whoami")) as rejection:
@@ -253,6 +254,162 @@ def test_conflict_keeps_the_stored_value_and_the_text_of_the_user(page: Page, cl
     page.goto("/ui#new?prefix=edit/shared")
     click(page, "Save")
     expect(card(page, "Conflict: the key already exists").locator("pre")).to_have_text("4")
+
+
+def create_token(cluster: ProxiedCluster, name: str, *allow: str, **fields: str) -> str:
+    return str(call_as_root(cluster, "POST", "/v1/tokens", {"name": name, "allow": allow, **fields}).json()["token"])
+
+
+@pytest.mark.extended
+def test_folder_is_deleted_only_after_a_confirmation(page: Page, cluster: ProxiedCluster) -> None:
+    folder = f"old/{MARKUP}&all=true/"
+    for key in (f"{folder}a", f"{folder}b", f"{folder}sub/c", folder[:-1]):
+        put(cluster, key, b"v")
+    # With a limit of two keys, counting and deleting both have to continue with `next`.
+    page.route(re.compile(r"/v1/(count|kv)\?(?!.*limit)"), lambda to: to.continue_(url=f"{to.request.url}&limit=2"))
+    sign_in(page)
+    follow(page, "Keys")
+    expect(page.get_by_role("button")).to_have_text(["Sign out", "Search", "New key"])
+    page.goto("/ui#keys?" + urlencode({"prefix": folder}))
+    click(page, "Delete folder")
+    expect(card(page, "Delete 3 keys?")).to_contain_text(folder)
+    click(page, "Cancel")
+    click(page, "Delete folder")
+    expect(card(page, "Delete 3 keys?")).to_be_focused()
+    page.context.set_offline(True)
+    click(page, "Delete 3 keys")
+    expect(page.get_by_role("alert")).to_contain_text("Connection failed")
+    page.context.set_offline(False)
+    click(page, "Try again")
+    click(page, "Delete 3 keys")
+    expect(page.get_by_role("status")).to_have_text("Deleted 3 keys.")
+    assert [item["key"] for item in call_as_root(cluster, "GET", "/v1/kv?prefix=old/").json()["keys"]] == [folder[:-1]]
+
+
+def keep_history(cluster: ProxiedCluster, prefix: str, **fields: int) -> None:
+    until_ok(lambda: call_as_root(cluster, "PUT", f"/v1/policies?prefix={prefix}", {"keep_versions": 20, **fields}))
+
+
+def restore(page: Page, index: int, confirmation: str = "Restore") -> None:
+    page.locator("section:has(dl)").nth(index).get_by_role("button", name="Restore this version").press("Enter")
+    click(page, confirmation)
+
+
+@pytest.mark.extended
+def test_history_shows_changes_as_text_and_restores_a_deleted_key(page: Page, cluster: ProxiedCluster) -> None:
+    key = f"undo/../{MARKUP}?#%+&"
+    binary = b"\xff\x00\r\n" * 200
+    keep_history(cluster, "undo/")
+    first = {"op": "put", "key": key, "value_base64": b64encode(binary).decode(), "content_type": MARKUP}
+    until_ok(lambda: call_as_root(cluster, "POST", "/v1/txn", {"operations": [first]}))
+    put(cluster, key, b'{"id":12345678901234567890,"note":"old"}')
+    sign_in(page, create_token(cluster, "editor", "read:undo/", "write:undo/"))
+    open_key(page, key)
+    click(page, "Edit")
+    page.get_by_label("Value").fill(json.dumps({"id": 12345678901234567890, "note": MARKUP}))
+    save(page)
+    click(page, "Delete")
+    click(page, "Delete the key")
+    page.get_by_label("Key prefix").fill(key)
+    page.keyboard.press("Enter")
+    follow(page, f"History of the key {key}")
+    entries = page.locator("section")
+    expect(entries).to_contain_text([re.compile(r"UTC deleted current"), "Tokeneditor", "Binary data: 800 B", MARKUP])
+    expect(entries.nth(1).locator("del, ins")).to_have_text(['- "note": "old"', f'+ "note": {json.dumps(MARKUP)}'])
+    assert page.locator("main img").count() == 0
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+    restore(page, 3)
+    expect(page.get_by_role("status")).to_have_text("Restored.")
+    restored = stored(cluster, key)
+    assert (restored.body, restored.headers["content-type"]) == (binary, MARKUP)
+
+    put(cluster, key, b"newer")
+    restore(page, 1, "Delete the key")
+    expect(page.get_by_role("alert")).to_contain_text("Conflict")
+    assert stored(cluster, key).body == b"newer"
+    restore(page, 2, "Delete the key")
+    expect(page.get_by_text("The key does not exist now.")).to_be_visible()
+    assert call_as_root(cluster, "GET", kv_path(key)).status == 404
+
+    put(cluster, key, b"created again")
+    restore(page, 1)
+    expect(page.get_by_role("alert")).to_contain_text("Conflict")
+    assert stored(cluster, key).body == b"created again"
+
+
+@pytest.mark.extended
+def test_history_is_paginated_and_explains_what_is_not_possible(page: Page, cluster: ProxiedCluster) -> None:
+    keep_history(cluster, "paged/")
+    for number in range(12):
+        put(cluster, "paged/a", b"%d" % number)
+    sign_in(page, create_token(cluster, "reader", "read:paged/", "read:app/"))
+    open_key(page, "paged/a")
+    follow(page, "History")
+    expect(page.locator("del")).to_have_text([f"- {number}" for number in range(10, 0, -1)])
+    expect(page.get_by_text("Restoring a version needs the write permission")).to_be_visible()
+    expect(page.get_by_role("button")).to_have_text(["Sign out"])
+    follow(page, "Older versions")
+    expect(page.locator("pre")).to_have_text(["- 0+ 1", "0"])
+    page.goto("/ui#history?key=app/binary")
+    expect(card(page, "No history")).to_contain_text("policy")
+    page.goto("/ui#history?key=secret")
+    expect(card(page, "Cannot read the history")).to_contain_text("Permission denied")
+
+    keep_history(cluster, "paged/", value_bytes_max=1)
+    click(page, "Sign out")
+    page.goto("/ui#history?key=paged/a")
+    sign_in(page)
+    restore(page, 1)
+    expect(card(page, "Cannot restore the version")).to_contain_text("too large")
+    follow(page, "Consistency levels")
+    page.get_by_label("Key", exact=True).fill("paged/a")
+    page.get_by_label("Value").fill("1")
+    click(page, "Write weak")
+    expect(page.locator("tbody tr").first).to_contain_text(re.compile("failed.*history"))
+
+
+@pytest.mark.extended
+def test_diff_is_minimal_and_stays_short_for_large_values(page: Page) -> None:
+    def diff(before: str, after: str) -> list[str]:
+        script = """async (texts) => {
+          const view = (await import('/ui/diff.js')).diffView(...texts.map((text) => new TextEncoder().encode(text)));
+          const { h } = await import('/ui/dom.js');
+          return [...h('div', {}, view).querySelectorAll('pre > *, p')].map((line) => line.textContent);
+        }"""
+        return list(page.evaluate(script, [before, after]))
+
+    assert diff("a\nb\nc", "b\nc\r\nd") == ["- a", "  b", "- c", r"+ c\u{d}", "+ d"]
+    assert diff('{"a":1}', '{ "a": 1 }') == ["Only the white space of the JSON differs."]
+    lines = "".join(f"{number}\n" for number in range(150_000))
+    assert diff(lines, "new\n" + lines.replace("\n99999\n", "\n")) == [
+        *("+ new", "  0", "  1", "⋯ 99,995 unchanged lines"),
+        *("  99997", "  99998", "- 99999", "  100000", "  100001"),
+    ]
+    rewritten = diff(lines, lines.replace("\n", "x\n"))
+    assert (len(rewritten), rewritten[200], rewritten[-1]) == (401, "+ 0x", "Showing only the first changes.")
+    long = "x" * 500_000
+    assert diff(f"{long}a{long}", f"{long}b{long}") == [
+        f"{s}…{long[:100]}{c}{long[:99]}…" for s, c in (("- ", "a"), ("+ ", "b"))
+    ]
+
+
+@pytest.mark.extended
+def test_only_administrators_see_requests_and_rejections_by_token(page: Page, cluster: ProxiedCluster) -> None:
+    token = create_token(cluster, "noisy", "read:app/", rate="2/s")
+    with closing(Client(cluster.http_address("n1"))) as client:
+        headers = {"Authorization": f"Bearer {token}"}
+        wait_until(lambda: client.call("GET", kv_path("app/binary"), None, headers).status == 429, "a rejection")
+    sign_in(page, token)  # The console waits when the limit rejects one of its requests.
+    open_key(page, "app/binary")
+    expect(page.locator("pre")).to_contain_text("ff 00 01")
+    follow(page, "Requests")
+    expect(page.get_by_role("heading", name="Now")).to_be_visible()
+    expect(page.get_by_role("heading", name="By token")).to_be_hidden()
+    click(page, "Sign out")
+    sign_in(page)
+    cells = page.get_by_role("row").filter(has_text="noisy").locator("td")
+    expect(cells).to_have_text(["noisy", "2/s", re.compile(r"^[1-9]"), re.compile(r"^[1-9]")])
 
 
 def test_failure_tolerance_follows_the_placement_of_partitions(page: Page) -> None:

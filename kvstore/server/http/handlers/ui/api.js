@@ -12,6 +12,8 @@ export const token = {
   forget: () => sessionStorage.removeItem(TOKEN_STORAGE_KEY),
 };
 
+export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
 let pageReads = new AbortController();
 
 /** Cancel the current page's reads. In an outage, they would occupy the few connections that a browser opens. */
@@ -44,12 +46,23 @@ export async function send(method, path, query = {}, body = undefined, cancel = 
   const url = `${location.origin}${path}?${new URLSearchParams(query)}`;
   const signals = [AbortSignal.timeout(FETCH_TIMEOUT_MS), cancel, (cancel || method === "GET") && pageReads.signal];
   const options = { method, headers, body, cache: "no-store", signal: AbortSignal.any(signals.filter(Boolean)) };
-  const response = await fetch(url, options).catch(() => {
+  const response = await fetchWithinRate(url, options).catch(() => {
     throw new Problem(0, `Connection failed: no response from ${location.host}. Try the console on another node.`);
   });
   if (response.status !== 401) return response;
   if (secret === token.get()) dispatchEvent(new Event("unauthenticated"));
   throw new Problem(401, "Authentication required: sign in with a valid token.");
+}
+
+/** Fetch, and repeat a request that the token's rate limit rejected if the node asks for only a short wait. */
+async function fetchWithinRate(url, options) {
+  const deadline = performance.now() + FETCH_TIMEOUT_MS / 2;
+  for (;;) {
+    const response = await fetch(url, options);
+    const waitMs = 1000 * (Number(response.headers.get("Retry-After")) || 1);
+    if (response.status !== 429 || performance.now() + waitMs > deadline) return response;
+    await sleep(waitMs);
+  }
 }
 
 /** Return the error document of a response, or a substitute if a proxy sent a body that is not JSON. */
@@ -62,6 +75,9 @@ export const get = async (path, query, cancel) => readJson(await send("GET", pat
 export const post = async (path, query, body, cancel) =>
   readJson(await send("POST", path, query, new Blob([JSON.stringify(body)], { type: "application/json" }), cancel));
 
+/** Send a DELETE request and return the JSON body. Throws Problem if the request fails. */
+export const remove = async (path, query) => readJson(await send("DELETE", path, query));
+
 async function readJson(response) {
   if (!response.ok) throw new Problem(response.status, (await readProblem(response)).detail);
   return response.json();
@@ -70,6 +86,8 @@ async function readJson(response) {
 /** Return false if the caller certainly lacks a permission for a key. The node makes the exact check. */
 export const may = (caller, permission, key) =>
   permittedPrefixes(caller, permission).some((prefix) => key.startsWith(prefix));
+
+export const isAdmin = (caller) => may(caller, "admin", "");
 
 /** Return the key prefixes for which the caller, as described by /v1/whoami, has a permission. */
 export function permittedPrefixes(caller, permission) {

@@ -1,14 +1,12 @@
 // Shows a membership change. Administrators see its progress, and other callers see only how many partitions move.
 
-import { get, permittedPrefixes } from "./api.js";
+import { get, isAdmin } from "./api.js";
 import { badge, card, code, h, note, p } from "./dom.js";
 import { count, percent, size } from "./format.js";
 
 const COMMIT_PHASES = ["admitting", "joint", "streaming", "switched", "done"];
 const ABORT_PHASES = ["returning", "aborted"];
 const IDLE_STATES = ["none", "done", "aborted"];
-
-const isAdmin = (caller) => permittedPrefixes(caller, "admin").includes("");
 
 /** Return a card for the membership change in progress, or false if there is none. */
 export async function changeInProgress(caller) {

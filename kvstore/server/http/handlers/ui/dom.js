@@ -22,6 +22,7 @@ export const badge = (tone, text) => h("span", { className: `badge ${tone}` }, t
 export const card = (tone, title, ...body) => h("section", { className: `card ${tone}` }, heading(title), body);
 /** Create a card for an error or a question. Screen readers announce it, and it can take the focus. */
 export const alertCard = (title, ...body) => Object.assign(card("bad", title, body), { role: "alert", tabIndex: -1 });
+export const statusCard = (text) => h("p", { className: "card good", role: "status", tabIndex: -1 }, text);
 
 export const pageUrl = (page, query) => `#${page}?${new URLSearchParams(query)}`;
 export const link = (page, query, ...children) => h("a", { href: pageUrl(page, query) }, children);

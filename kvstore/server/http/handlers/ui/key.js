@@ -1,7 +1,8 @@
 // The pages that show, edit, delete and create one key. They do not refresh, so the user acts on what is shown.
 
 import { may } from "./api.js";
-import { alertCard, button, card, code, h, keyName, link, literal, note, p, pageUrl, propertyList, row } from "./dom.js";
+import { alertCard, button, card, code, h, keyName, link, literal, note, p, pageUrl, propertyList } from "./dom.js";
+import { row, statusCard } from "./dom.js";
 import { drafts, editor } from "./editor.js";
 import { breadcrumbs, folderOf, weakReadCard } from "./folders.js";
 import { expiry, size } from "./format.js";
@@ -31,7 +32,8 @@ export function keyPage({ key = "" }, caller) {
   };
   const askToDelete = (entry) => {
     const actions = row(button("Delete the key", () => remove(entry), "danger"), button("Cancel", reload));
-    show(alertCard("Delete this key?", p("This cannot be undone."), actions), details(entry));
+    const risk = p("It can be restored only if its prefix keeps history.");
+    show(alertCard("Delete this key?", risk, actions), details(entry));
     content.querySelector("[role=alert]").focus();
   };
   const remove = async (entry) => {
@@ -66,12 +68,10 @@ export function keyPage({ key = "" }, caller) {
   };
   const reload = () => load();
 
-  content.addEventListener("finished", ({ detail: { message } }) =>
-    load(message && h("p", { className: "card good", role: "status" }, message)),
-  );
+  content.addEventListener("finished", ({ detail: { message } }) => load(message && statusCard(message)));
   load();
-  const replicas = p(link("replicas", { key }, "Compare its replicas"));
-  return [breadcrumbs(folderOf(key)), h("h2", { className: "key" }, keyName(key)), content, replicas];
+  const links = row(link("history", { key }, "History"), link("replicas", { key }, "Compare its replicas"));
+  return [breadcrumbs(folderOf(key)), h("h2", { className: "key" }, keyName(key)), content, links];
 }
 
 function details(entry) {

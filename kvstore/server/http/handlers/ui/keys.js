@@ -1,7 +1,8 @@
 // The keys page. It shows one folder, or the keys whose replicas differ.
 
-import { permittedPrefixes } from "./api.js";
-import { badge, button, card, code, field, form, h, input, link, literal, note, p, pageUrl, table } from "./dom.js";
+import { may, permittedPrefixes } from "./api.js";
+import { badge, button, card, code, field, form, h, input, keyName, link, literal, note, p, pageUrl } from "./dom.js";
+import { table } from "./dom.js";
 import { breadcrumbs, folderListing, folderOf } from "./folders.js";
 import { count, number, size } from "./format.js";
 import { live } from "./live.js";
@@ -20,16 +21,20 @@ export function keysPage({ prefix = "", after = "", different }, caller) {
   only.onchange = search;
   const scan = new ReplicaScan(prefix, SCAN_STEP_MS);
   const create = () => (location.hash = pageUrl("new", { prefix: folderOf(prefix) }));
+  const isFolder = prefix.endsWith("/");
+  const mayDelete = isFolder && may(caller, "read", prefix) && may(caller, "write", prefix);
   return [
     form(
       search,
       field("Key prefix", text),
       h("button", {}, "Search"),
       permittedPrefixes(caller, "write").length > 0 && button("New key", create, "primary"),
+      mayDelete && button("Delete folder", () => (location.hash = pageUrl("delete-folder", { prefix }))),
       h("label", {}, only, " Only keys whose replicas differ"),
     ),
     breadcrumbs(prefix),
     live("Keys", only.checked ? () => differing(scan) : folderListing(prefix, after)),
+    prefix && !isFolder && p(link("history", { key: prefix }, "History of the key ", keyName(prefix))),
   ];
 }
 

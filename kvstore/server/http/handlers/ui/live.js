@@ -1,10 +1,10 @@
 // Regions of a page that refresh themselves periodically.
 
+import { sleep } from "./api.js";
 import { card, h, note, p } from "./dom.js";
 
 const REFRESH_MS = 2_000;
 
-const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const isPaused = () => document.hidden || document.getElementById("paused").checked;
 
 /**

@@ -1,8 +1,10 @@
 // The console's entry point. It signs the user in and shows the page that the URL fragment names.
 
 import { cancelReads, get, token } from "./api.js";
+import { deleteFolderPage } from "./delete-folder.js";
 import { card, code, field, form, h, input, note, p } from "./dom.js";
 import { drafts } from "./editor.js";
+import { historyPage } from "./history.js";
 import { keyPage, newKeyPage } from "./key.js";
 import { keysPage } from "./keys.js";
 import { levelsPage } from "./levels.js";
@@ -20,6 +22,8 @@ const PAGES = {
   keys: { title: "Keys", draw: keysPage },
   key: { title: "Key", draw: keyPage, tab: "keys" },
   new: { title: "New key", draw: newKeyPage, tab: "keys" },
+  history: { title: "History of a key", draw: historyPage, tab: "keys" },
+  "delete-folder": { title: "Delete a folder", draw: deleteFolderPage, tab: "keys" },
   replicas: { title: "Replicas of a key", draw: replicasPage, tab: "keys" },
   locks: { title: "Locks", draw: locksPage },
   placement: { title: "Key placement", draw: placementPage },

@@ -1,9 +1,9 @@
 // The requests page. It shows request rates and latencies by consistency level, and round trips between members.
 
-import { get } from "./api.js";
+import { get, isAdmin } from "./api.js";
 import { outageCard } from "./availability.js";
 import { trafficCharts } from "./charts.js";
-import { badge, card, cards, heading, link, note, p, propertyList, table } from "./dom.js";
+import { badge, card, cards, heading, link, literal, note, p, propertyList, table } from "./dom.js";
 import { millis, number } from "./format.js";
 import { live } from "./live.js";
 import { timeBars } from "./members.js";
@@ -17,13 +17,29 @@ const STATES = {
   changing: "is switching to another topology",
 };
 
-export const requestsPage = () => [
+export const requestsPage = (_, caller) => [
   live("Nodes", outageCard),
   heading("Last 15 minutes"),
   live("History", trafficCharts),
   heading("Now"),
   live("Requests", draw),
+  isAdmin(caller) && [heading("By token"), live("Tokens", byToken)],
 ];
+
+async function byToken() {
+  const { node, tokens } = await get("/v1/stats/tokens");
+  if (!tokens.length) return p("No requests with an access token.");
+  const row = ({ name, rate, requests, rejected }) => [
+    literal(name),
+    rate ?? "none",
+    number(requests),
+    rejected ? badge("warn", number(rejected)) : "0",
+  ];
+  return [
+    note(`Requests that ${node} has received since it started. A rate limit applies at each node separately.`),
+    table(["Token", "Rate limit", "Requests", "Rejected"], tokens.map(row)),
+  ];
+}
 
 async function draw() {
   const { members, slow } = await get("/v1/stats");

@@ -1,6 +1,6 @@
 // Reads and writes keys. A key always travels in a JSON body, because browsers rewrite paths that contain `..`.
 
-import { post, Problem, timeout } from "./api.js";
+import { post, Problem, sleep, timeout } from "./api.js";
 import { bytesOf } from "./value.js";
 
 /** How long a strong read runs alone. This allows a round trip between continents, and a page within 0.5 s. */
@@ -15,8 +15,7 @@ export async function readStrongOrWeak(read) {
   const readAt = async (consistency) => ({ result: await read(consistency, loser.signal), consistency });
   const strong = readAt("strong");
   try {
-    const delay = new Promise((resolve) => setTimeout(resolve, STRONG_READ_MS));
-    const early = await Promise.race([strong, delay]).catch((problem) => {
+    const early = await Promise.race([strong, sleep(STRONG_READ_MS)]).catch((problem) => {
       if (problem.status < 503) throw problem;
     });
     return early ?? (await Promise.any([strong, readAt("weak")]).catch(() => strong));

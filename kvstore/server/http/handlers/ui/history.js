@@ -1,0 +1,115 @@
+// The page that shows a key's history and restores a version. It does not refresh, so the user acts on what is shown.
+
+import { get, may, timeout } from "./api.js";
+import { diffView } from "./diff.js";
+import { alertCard, badge, button, card, code, h, keyName, link, literal, note, p, propertyList } from "./dom.js";
+import { row, statusCard } from "./dom.js";
+import { breadcrumbs, folderOf } from "./folders.js";
+import { size, timestamp } from "./format.js";
+import { readKey, writeIfUnchanged } from "./store.js";
+import { bytesOf, toBase64, valueView } from "./value.js";
+
+const PAGE_SIZE = 10;
+/** A larger value is compared only on request, so that a page of large values opens quickly. */
+const COMPARED_AT_ONCE_BYTES_MAX = 64 << 10;
+
+export function historyPage({ key = "", before }, caller) {
+  const content = h("div", {}, note("Loading…"));
+  const show = (...children) => {
+    content.replaceChildren(h("div", {}, children));
+    content.querySelector("[role=alert], [role=status]")?.focus();
+  };
+  const askToRestore = (entry, current) => {
+    const confirm = button(entry.deleted ? "Delete the key" : "Restore", () => restore(entry, current), "danger");
+    const effect = entry.deleted
+      ? p("This deletes the key.")
+      : p("This writes a new version with the content type ", literal(entry.content_type), " and no expiry.");
+    const changes = [note("Changes to the current value:"), diffView(current?.bytes, entry.bytes)];
+    const actions = row(confirm, button("Cancel", () => load(before)));
+    show(alertCard(`Restore the version of ${timestamp(entry.time)}?`, effect, changes, actions));
+  };
+  const restore = async (entry, current) => {
+    for (const control of content.querySelectorAll("button")) control.disabled = true;
+    const put = () => ({ op: "put", value_base64: toBase64(entry.bytes), content_type: entry.content_type });
+    const outcome = await writeIfUnchanged(key, current, entry.deleted ? { op: "delete" } : put()).then(
+      (isWritten) =>
+        isWritten
+          ? statusCard("Restored.")
+          : alertCard("Conflict: the key was changed after you opened its history", p("Nothing was restored.")),
+      (problem) => alertCard("Cannot restore the version", p(problem.message)),
+    );
+    load(undefined, outcome);
+  };
+  const load = async (olderThan, message) => {
+    try {
+      // The key is read first, so that a restore cannot overwrite a change that is newer than the history shown.
+      const current = await readKey(key);
+      const entries = await readEntries(key, olderThan);
+      const mayWrite = may(caller, "write", key);
+      const cards = entries.slice(0, PAGE_SIZE).map((entry, index) => {
+        const isCurrent = !olderThan && !index && entry.deleted === !current;
+        const canRestore = mayWrite && !isCurrent && (current || !entry.deleted);
+        const action = canRestore && button("Restore this version", () => askToRestore(entry, current));
+        return entryCard(entry, entries[index + 1], isCurrent, action);
+      });
+      const older = entries.length > PAGE_SIZE && { key, before: entries[PAGE_SIZE - 1].version };
+      const newest = olderThan && link("history", { key }, "Newest versions");
+      show(
+        message,
+        !current && p("The key does not exist now."),
+        !mayWrite && note("Restoring a version needs the write permission for this key."),
+        cards.length ? cards : p("No versions are recorded."),
+        row(newest, older && link("history", older, "Older versions")),
+      );
+    } catch (problem) {
+      if (problem.status === 404) return show(message, card("", "No history", p(problem.message)));
+      const again = button("Try again", () => load(olderThan));
+      show(message, card("bad", "Cannot read the history", p(problem.message), again));
+    }
+  };
+
+  load(before);
+  return [breadcrumbs(folderOf(key)), h("h2", { className: "key" }, link("key", { key }, keyName(key))), content];
+}
+
+/** Read a page of entries, and the entry that the last of them replaced. */
+async function readEntries(key, before) {
+  if (/^\.\.?$/.test(key)) throw new Error("A browser cannot put this key in a URL. Use kvstore history instead.");
+  const entries = [];
+  do {
+    const query = { limit: PAGE_SIZE + 1 - entries.length, timeout, ...(before && { before }) };
+    const page = await get(`/v1/history/${encodeURIComponent(key)}`, query);
+    entries.push(...page.entries.map((entry) => ({ ...entry, bytes: entry.deleted ? null : bytesOf(entry) })));
+    before = page.next;
+  } while (before && entries.length <= PAGE_SIZE);
+  return entries;
+}
+
+function entryCard(entry, previous, isCurrent, action) {
+  const oldType = previous?.content_type;
+  const hasNewType = oldType && oldType !== entry.content_type;
+  const properties = propertyList({
+    Token: entry.token ? literal(entry.token) : "not recorded",
+    Version: code(entry.version),
+    "Content type": !entry.deleted && [hasNewType && [literal(oldType), " → "], literal(entry.content_type)],
+    Size: !entry.deleted && size(entry.bytes.length),
+    Expiry: entry.expires_at && timestamp(entry.expires_at),
+  });
+  const isSmall = [entry, previous].every((side) => !(side?.bytes?.length > COMPARED_AT_ONCE_BYTES_MAX));
+  const badges = [entry.deleted && [" ", badge("bad", "deleted")], isCurrent && [" ", badge("good", "current")]];
+  return card(
+    "",
+    [timestamp(entry.time), badges],
+    properties,
+    previous && disclosure("Changes", isSmall, () => diffView(previous.bytes, entry.bytes)),
+    !entry.deleted && disclosure("Value", isSmall && !previous, () => valueView(entry.bytes)),
+    action && row(action),
+  );
+}
+
+/** Create a collapsible section whose content is drawn when it is first opened. */
+function disclosure(title, open, draw) {
+  const details = h("details", { open }, h("summary", {}, title));
+  details.addEventListener("toggle", () => details.append(h("div", {}, draw())), { once: true });
+  return details;
+}
