@@ -1,0 +1,73 @@
+"""Tests in virtual time that the entries and values of a history are removed, and that an abort leaves none."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvstore.cluster.history.enforcement import PolicyEnforcer
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX, History
+from kvstore.cluster.model.intents import CommitOrAbort
+from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.requests import ListRequest, WriteOk, WriteRequest
+from tests.integration.cluster.transactions.test_transaction_rounds import hold_back
+from tests.support.in_process_cluster import Cluster, form_cluster, until
+
+KEY = b"config/key"
+
+
+async def with_policy(policy: Policy) -> Cluster:
+    cluster = await form_cluster()
+    await cluster.nodes[0].policies.change(b"config/", policy, 5.0)
+    assert await cluster.nodes[0].policies.announce(5.0) == ()
+    return cluster
+
+
+async def write(cluster: Cluster, letter: bytes | None) -> None:
+    node = cluster.nodes[0]
+    request = WriteRequest(KEY, letter and letter * 1_000, "", Level.STRONG, 2, 5.0)
+    enforcer = PolicyEnforcer(node.services, node.policies, node.coordinator, node.transact)
+    assert isinstance((await enforcer.write([request], 5.0, None))[0], WriteOk)
+
+
+async def stored(cluster: Cluster, prefix: bytes = VALUE_PREFIX) -> list[bytes]:
+    """Return the first byte of each stored value."""
+    page = await cluster.nodes[1].page(ListRequest(prefix, None, 100, True, Level.STRONG, 2, 5.0))
+    return [row.value[:1] for row in page.entries]
+
+
+async def test_values_are_deleted_with_their_entries() -> None:
+    cluster = await with_policy(Policy(keep_versions=2))
+    for letter in (b"a", b"b", b"c"):
+        await write(cluster, letter)
+    assert await stored(cluster) == [b"b", b"c"]
+    assert await cluster.nodes[2].history.remove(KEY, lambda _: History(KEY), 5.0) == 2
+    assert await stored(cluster) == await stored(cluster, HISTORY_PREFIX) == []
+
+
+async def test_entry_is_kept_for_its_time_after_it_was_replaced() -> None:
+    cluster = await with_policy(Policy(keep_versions=10, keep_for_ms=2_000))
+
+    async def stored_after(seconds: float) -> list[bytes]:
+        await asyncio.sleep(seconds)  # The clock is virtual.
+        await cluster.nodes[0].history.sweep()
+        return await stored(cluster)
+
+    await write(cluster, b"a")
+    await write(cluster, b"b")
+    assert await stored_after(3) == [b"b"]
+    await write(cluster, None)
+    assert await stored_after(1) == [b"b"]
+    assert await stored_after(2) == await stored(cluster, HISTORY_PREFIX) == []
+
+
+async def test_write_that_is_abandoned_before_its_commit_leaves_no_entry() -> None:
+    cluster = await with_policy(Policy(keep_versions=1))
+    await write(cluster, b"a")
+    held = hold_back(cluster, CommitOrAbort)
+    writing = asyncio.ensure_future(write(cluster, b"b"))
+    await until(lambda: held)
+    writing.cancel()
+    del cluster.nodes[0].coordinator.submit
+    entries, _ = await cluster.nodes[1].history.entries(KEY, 0, 0, 10, 5.0)
+    assert [entry.value[:1] for entry in entries] == await stored(cluster) == [b"a"]
