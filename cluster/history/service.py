@@ -125,14 +125,10 @@ class HistoryService:
         current = await self._read(key, timeout_s)
         version = current.version if current is not None and current.value is not None else None
         history = history.trimmed(self._policies.table.policy_of(key), self._now_ms())
-        entry = history.entry_at(at_ms)
-        if entry is None and not history.is_complete:
-            return RollbackStep(key, version, "unknown")
-        if entry is None or not entry.has_value_at(self._now_ms()):
-            return None if version is None else RollbackStep(key, version, "delete")
-        if version is not None and entry.describes(current):
-            return None
-        entry = await self._with_value(history, entry, timeout_s)
+        needed = history.rollback_to(at_ms, current, self._now_ms())
+        if not isinstance(needed, Entry):
+            return needed and RollbackStep(key, version, needed)
+        entry = await self._with_value(history, needed, timeout_s)
         return RollbackStep(key, version, "unknown" if entry is None else "put", entry)
 
     async def remove(self, key: bytes, keep: Callable[[History], History], timeout_s: float) -> int:

@@ -7,6 +7,7 @@ internal key of its own, so that a change does not rewrite the older values.
 from __future__ import annotations
 
 from hashlib import blake2b
+from typing import Literal
 
 from msgspec import Struct, msgpack
 
@@ -66,8 +67,12 @@ class History(Struct, frozen=True, array_like=True):
     def decode(cls, key: bytes, value: bytes | None) -> History:
         return msgpack.decode(value, type=cls) if value else cls(key)
 
+    @property
+    def value_prefix(self) -> bytes:
+        return b"%b%b/" % (VALUE_PREFIX, _hash(self.key))
+
     def value_key(self, entry: Entry) -> bytes:
-        return b"%b%b/%016x" % (VALUE_PREFIX, _hash(self.key), entry.version)
+        return b"%b%016x" % (self.value_prefix, entry.version)
 
     def including(self, current: Record | None) -> tuple[History, Writes]:
         """Add an entry for the key's current record if it has none, as when the record is older than the policy."""
@@ -116,6 +121,18 @@ class History(Struct, frozen=True, array_like=True):
     def entry_at(self, time_ms: int) -> Entry | None:
         """Return the entry that was current at this time, or None if all entries are newer."""
         return next((entry for entry in self.entries if entry.time_ms <= time_ms), None)
+
+    def rollback_to(
+        self, time_ms: int, current: Record | None, now_ms: int
+    ) -> Entry | Literal["delete", "unknown"] | None:
+        """Return the entry to write or the other action that restores the key's state at this time, if it differs."""
+        entry = self.entry_at(time_ms)
+        exists = current is not None and current.value is not None
+        if entry is None and not self.is_complete:
+            return "unknown"
+        if entry is None or not entry.has_value_at(now_ms):
+            return "delete" if exists else None
+        return None if exists and entry.describes(current) else entry
 
 
 def history_key(key: bytes) -> bytes:
