@@ -3,8 +3,9 @@
 `entries` stores the keys. It has the columns of a node's record without those that only replicas need, and one version
 column serves as both ballot and version. A deleted key keeps a row without a value only if it has fencing tokens.
 
-`registers` stores the state of locks and votes, and the results kept under idempotency keys. Its column `beside` holds
-metadata that is not part of the value, such as lease timestamps and waiters. This package interprets neither column.
+`registers` stores the state of locks and votes, the results kept under idempotency keys, the policies and the history
+of keys. Its column `beside` holds metadata that is not part of the value, such as lease timestamps and waiters. This
+package interprets neither column.
 
 `file` has one row with the highest version ever assigned, so versions keep increasing across restarts and deletions.
 """
@@ -99,6 +100,7 @@ SELECT_REGISTER = "SELECT key, checksum, beside, value FROM registers WHERE key 
 PUT_REGISTER = upsert("registers", ("key", "checksum", "beside", "value"), ("checksum", "beside", "value"))
 DROP_REGISTER = "DELETE FROM registers WHERE key = ?"
 SCAN_REGISTERS = "SELECT key, checksum, beside, value FROM registers WHERE key >= ? AND key < ? ORDER BY key LIMIT ?"
+SCAN_REGISTER_KEYS = "SELECT key FROM registers WHERE key >= ? AND key < ? ORDER BY key LIMIT ?"
 
 INSERT_FILE = "INSERT INTO file (only_row, last_version, checksum) VALUES (1, ?, ?)"
 SELECT_FILE = "SELECT last_version, checksum FROM file WHERE only_row = 1"

@@ -138,6 +138,10 @@ class ReadTransaction:
         rows = self._connection.execute(schema.SCAN_REGISTERS, (first, bound, limit)).fetchall()
         return [(row[0], decode_register_row(row)) for row in rows]
 
+    def register_keys(self, first: bytes, bound: bytes, limit: int) -> list[bytes]:
+        """Return the keys of the records that registers() would return, without reading or verifying those."""
+        return [key for (key,) in self._connection.execute(schema.SCAN_REGISTER_KEYS, (first, bound, limit)).fetchall()]
+
     def last_version(self) -> int:
         """Return the highest version that was assigned to a committed write. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_FILE).fetchone()

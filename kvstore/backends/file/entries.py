@@ -18,14 +18,16 @@ from kvstore import values
 from kvstore.api import limits
 from kvstore.api.error_mapping import expires_in_s
 from kvstore.backends import local_ops
+from kvstore.backends.file.policies import FilePolicies, needs_strong_error, read_policies
 from kvstore.backends.file.storage_errors import to_client_error
 from kvstore.backends.local_ops import BatchItem, ReadView, ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState, decode, lock_key
 from kvstore.cluster.model.operations import SetAction
+from kvstore.cluster.model.policies import NO_POLICY
 from kvstore.cluster.model.requests import ALWAYS
-from kvstore.errors import KvstoreError, TooLarge
+from kvstore.errors import BadRequest, KvstoreError, TooLarge
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
@@ -56,13 +58,17 @@ class NeedsWriteTransaction(Exception):
 # -- operations --------------------------------------------------------------------------------------------------------
 
 
-def run_operations(items: Sequence[BatchItem], level: Level, file: ReadTransaction, now_ms: int) -> BatchResults:
+def run_operations(
+    items: Sequence[BatchItem], level: Level, file: ReadTransaction, now_ms: int, *, is_batch: bool = True
+) -> BatchResults:
     """Run independent gets, puts and deletes in order, and return the result or the error of each.
 
-    Raise NeedsWriteTransaction if `file` is a read transaction and one of the values has expired.
+    Raise NeedsWriteTransaction if `file` is a read transaction and one of the values has expired. Outside a batch,
+    raise the error of a policy, so that it is not recorded under the call's idempotency key.
     """
     if isinstance(file, WriteTransaction):
         _sweep(file, now_ms)
+    policies = None
     results: BatchResults = []
     limit = limits.BATCH_BYTES_MAX
     remaining_bytes = limit
@@ -72,9 +78,14 @@ def run_operations(items: Sequence[BatchItem], level: Level, file: ReadTransacti
             continue
         try:
             if local_ops.may_change(item.edit):
-                result = _write(file, item, level, now_ms)
+                policies = policies or read_policies(file)
+                result = _write(file, item, level, policies, now_ms)
             else:
-                result = _get(file, item.key, level, now_ms)
+                result = to_value(item.key, live_record(file, item.key, now_ms), level, now_ms)
+        except BadRequest as error:
+            if not is_batch:
+                raise
+            result = error
         except EntryCorrupt as error:
             result = to_client_error(error, is_read=not item.edit.writes)
         if isinstance(result, values.Value) and (remaining_bytes := remaining_bytes - len(result.value)) < 0:
@@ -84,29 +95,34 @@ def run_operations(items: Sequence[BatchItem], level: Level, file: ReadTransacti
     return results
 
 
-def _get(file: ReadTransaction, key: bytes, level: Level, now_ms: int) -> values.Value | None:
+def live_record(file: ReadTransaction, key: bytes, now_ms: int) -> Record | None:
+    """Return a key's record after deleting its value if that has expired. Raises NeedsWriteTransaction."""
     if isinstance(file, WriteTransaction):
         delete_if_expired(file, key, now_ms)
     record = file.entry(key)
     if record is not None and record.is_expired(now_ms):
         raise NeedsWriteTransaction
-    return to_value(key, record, level, now_ms)
+    return record
 
 
 def _write(
-    file: ReadTransaction, operation: ValidatedOp, level: Level, now_ms: int
+    file: ReadTransaction, operation: ValidatedOp, level: Level, policies: FilePolicies, now_ms: int
 ) -> values.Value | values.Written | KvstoreError | None:
     """Run a put, a delete or a fenced get, and return its result or its error.
 
-    The caller must commit even after an error, because an expired value may have been deleted.
+    The caller must commit even after an error, because an expired value may have been deleted. Raise BadRequest if
+    the key's policy forbids the write.
     """
     key, edit, _ = operation
     assert isinstance(file, WriteTransaction), f"a write to {key!r} in a read transaction"
     # A put or a delete needs only the header of the old row, so it can replace a large or corrupt value cheaply.
     base = delete_if_expired(file, key, now_ms)
     if edit.writes:
+        policy = policies.of(key)
+        if policy.keep_versions and level is not Level.STRONG:
+            raise needs_strong_error()
         version = file.next_version(now_ms)
-        if edit.fence is None and edit.condition is ALWAYS:
+        if edit.fence is None and edit.condition is ALWAYS and policy == NO_POLICY:
             return _overwrite(file, operation, base, version, level, now_ms)
         verb = "written"
     else:
@@ -117,14 +133,22 @@ def _write(
     result: values.Value | values.Written | KvstoreError | None
     result, record = local_ops.evaluate_operation(key, edit, base, view, verb)
     if record is not None:
-        file.put(key, record)
+        policies.check_size(operation, record)
+        _put(file, key, record, view, policies)
     return result
+
+
+def _put(file: WriteTransaction, key: bytes, record: Record, view: ReadView, policies: FilePolicies) -> None:
+    if record.version == view.version:
+        policies.put(file, key, record, view.now_ms)
+    else:  # A read has stored its fencing token, which is not a change for the history.
+        file.put(key, record)
 
 
 def _overwrite(
     file: WriteTransaction, operation: ValidatedOp, base: Record | None, version: int, level: Level, now_ms: int
 ) -> values.Written:
-    """Run a put or a delete that has no condition and no fencing token.
+    """Run a put or a delete that has no condition, no fencing token and no policy.
 
     Such a write cannot fail. Skipping the general evaluation saves a large batch about a quarter of its processor time.
     """
@@ -140,15 +164,21 @@ def _overwrite(
 def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, now_ms: int) -> list[Any]:
     """Run a transaction. Return one result per operation, or only the error that aborted the transaction.
 
-    Expired values stay deleted in both cases. Raise EntryCorrupt if a row that the transaction reads is corrupt.
+    Expired values stay deleted in both cases. Raise EntryCorrupt if a row that the transaction reads is corrupt,
+    and TooLarge if a value exceeds the limit of its policy.
     """
     _sweep(file, now_ms)
     for key in {operation.key for operation in operations}:
         delete_if_expired(file, key, now_ms)
     view = ReadView(file.entry, partial(_lock_state, file), file.next_version(now_ms), now_ms, _STRONG_RECEIPT)
     results, changed = local_ops.evaluate(operations, view)
-    for key, record in changed.items():
-        file.put(key, record)
+    if changed:
+        policies = read_policies(file)
+        for operation in operations:
+            if operation.key in changed:
+                policies.check_size(operation, changed[operation.key])
+        for key, record in changed.items():
+            _put(file, key, record, view, policies)
     return results
 
 

@@ -6,17 +6,19 @@ read transaction raise NeedsWriteTransaction when they meet one.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import closing
-from itertools import islice
+
+from msgspec.structs import replace
 
 from kvstore.api.durations import seconds_until
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.file.entries import NeedsWriteTransaction
+from kvstore.backends.file.policies import needs_strong_error, read_policies
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.store import PageCount
+from kvstore.cluster.model.consistency import Level
 from kvstore.storage.ballot import version_text
-from kvstore.storage.shared_file.rows import CONTENT_TYPE, EXPIRES_AT, VERSION
+from kvstore.storage.shared_file.rows import CONTENT_TYPE, EXPIRES_AT, VERSION, decode_entry_row
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 from kvstore.storage.sqlite.rows import SIZE, SqlRow
 from kvstore.values import Entry, ListPage, common_prefix_entry
@@ -25,6 +27,8 @@ PAGE_VALUE_BYTES_MAX = 4 << 20
 """A page of a listing ends once its values reach this size, which bounds the memory that the page needs."""
 DELETED_ROWS_MAX = 20_000
 """The most keys that one transaction deletes. Other processes wait for it, for about a tenth of a second."""
+RECORDED_ROWS_MAX = 128
+"""The most keys with history that one transaction deletes, because it may have to copy the value of each."""
 COUNTED_ROWS_MAX = 20_000
 """The most keys that one transaction counts. Writers wait for it, for about a twentieth of a second."""
 
@@ -80,22 +84,35 @@ def count_page(file: ReadTransaction, now_ms: int, cursor: ListCursor, rows_max:
     return count, None if last_key is None else last_key.decode()
 
 
-def delete_page(cursor: ListCursor, is_repeatable: bool, file: WriteTransaction, now_ms: int) -> list[int | str | None]:
+def delete_page(
+    prefix: bytes, cursor: ListCursor, level: Level, is_repeatable: bool, file: WriteTransaction, now_ms: int
+) -> list[int | str | None]:
     """Delete the next keys of a range. Return the number deleted, and the `after` of the next page.
 
-    With `is_repeatable`, the page has the same size in every release, as a caller's idempotency key requires.
+    With `is_repeatable`, a page without history has the same size in every release, as an idempotency key requires.
     """
-    rows, next_after = _next_rows(file, cursor, LIST_LIMIT_MAX if is_repeatable else _deleted_rows_max(file))
-    file.delete_rows(rows, now_ms, only_expired=False)
-    return [sum(not _is_expired(row, now_ms) for row in rows), next_after]
-
-
-def _next_rows(file: ReadTransaction, cursor: ListCursor, limit: int) -> tuple[Sequence[SqlRow], str | None]:
-    """Return up to `limit` rows without their values, and the `after` of the next page."""
-    with closing(file.rows(cursor.first, cursor.end)) as found:
-        rows = list(islice(found, limit))
-    has_more = len(rows) == limit and file.has_keys(rows[-1][0] + b"\0", cursor.end)
-    return rows, rows[-1][0].decode() if has_more else None
+    policies = read_policies(file)
+    has_history = policies.table.has_history_under(prefix)
+    if has_history and level is not Level.STRONG:
+        raise needs_strong_error()
+    limit = LIST_LIMIT_MAX if is_repeatable else _deleted_rows_max(file)
+    plain: list[SqlRow] = []
+    recorded: list[SqlRow] = []
+    next_after = None
+    with closing(file.rows(cursor.first, cursor.end)) as rows:
+        for count, row in enumerate(rows, 1):
+            is_recorded = has_history and policies.of(row[0]).keep_versions and not _is_expired(row, now_ms)
+            (recorded if is_recorded else plain).append(row)
+            if count == limit or len(recorded) == RECORDED_ROWS_MAX:
+                next_after = row[0].decode() if file.has_keys(row[0] + b"\0", cursor.end) else None
+                break
+    for row in recorded:
+        version = file.next_version(now_ms)
+        policies.put(
+            file, row[0], replace(decode_entry_row(row).as_tombstone(), ballot=version, version=version), now_ms
+        )
+    file.delete_rows(plain, now_ms, only_expired=False)
+    return [len(recorded) + sum(not _is_expired(row, now_ms) for row in plain), next_after]
 
 
 def to_entry(row: SqlRow, with_value: bool, now_ms: int) -> Entry:

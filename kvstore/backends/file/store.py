@@ -29,6 +29,7 @@ from kvstore.backends.file import entries, idempotency, snapshots, watch
 from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.boot_id import monotonic_clock_id
 from kvstore.backends.file.entries import NeedsWriteTransaction
+from kvstore.backends.file.history import FileHistory
 from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fingerprints
 from kvstore.backends.file.lock_waiter import FileLockWaiter
 from kvstore.backends.file.register import Contender, FileLeaseTracker, FileRegister, LockRegister
@@ -165,13 +166,14 @@ class FileStore(LocalStore):
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys with a prefix, in one transaction."""
-        self._consistency_level(options)
+        level = self._consistency_level(options)
         bounds = local_ops.validate_page_bounds(prefix, after)
 
         def identify() -> Fingerprints:
             return Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.file_prefix_delete(*bounds))
 
-        work = partial(file_listing.delete_page, ListCursor(prefix, after), options.idempotency_key is not None)
+        is_repeatable = options.idempotency_key is not None
+        work = partial(file_listing.delete_page, bounds[0], ListCursor(prefix, after), level, is_repeatable)
         deleted, next_after = await self._write_once(identify, work, options)
         return deleted, next_after
 
@@ -215,6 +217,9 @@ class FileStore(LocalStore):
         run_read = partial(self._read_or_write, timeout_s=None)
         return watch.changes(run_read, self._clock, encoded_prefix, after, with_values)
 
+    def history_store(self, timeout_s: float) -> FileHistory:
+        return FileHistory(self._read_or_write, self._write, self._clock.wall_ms, timeout_s)
+
     def _consistency_level(self, options: CallOptions) -> Level:
         level = Level.STRONG if options.consistency is None else validation.level(options.consistency)
         if options.r is not None:
@@ -225,7 +230,7 @@ class FileStore(LocalStore):
 
     async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:
         return await self._run_items(
-            [operation], lambda: fingerprints.atomic_write_fingerprint([operation[:2]]), level, options
+            [operation], lambda: fingerprints.atomic_write_fingerprint([operation[:2]]), level, options, is_batch=False
         )
 
     async def _run_batch(
@@ -234,10 +239,16 @@ class FileStore(LocalStore):
         return await self._run_items(items, partial(fingerprints.batch_fingerprint, operations), level, options)
 
     async def _run_items(
-        self, items: Sequence[BatchItem], fingerprint: Callable[[], bytes], level: Level, options: CallOptions
+        self,
+        items: Sequence[BatchItem],
+        fingerprint: Callable[[], bytes],
+        level: Level,
+        options: CallOptions,
+        *,
+        is_batch: bool = True,
     ) -> BatchResults:
         """Run independent operations in one transaction, which takes the write lock only if it has to."""
-        work = partial(entries.run_operations, items, level)
+        work = partial(entries.run_operations, items, level, is_batch=is_batch)
         edits = [item.edit for item in items if isinstance(item, ValidatedOp)]
         if not any(map(local_ops.may_change, edits)):
             return await self._read_or_write(partial(work, now_ms=self._clock.wall_ms()), options.timeout_s)

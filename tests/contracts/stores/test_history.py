@@ -1,0 +1,232 @@
+"""A file and a cluster record the same history and enforce the same policies. An engine says that it has neither."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+import kvstore
+from kvstore import Append, Client, Delete, Get, Incr, Policy, Put
+from tests.support.cluster_harness import wait_until
+
+pytestmark = pytest.mark.quick_on("file")
+LARGE = "large " * 200
+
+
+@pytest.fixture
+def prefix(db: Client, key: str) -> Iterator[str]:
+    """Yield a prefix without a policy, and remove the policies that the test sets."""
+    try:
+        db.policies()
+    except kvstore.Unsupported:
+        pytest.skip("The store has no policies.")
+    yield key
+    for policy in db.policies():
+        db.remove_policy(policy.prefix)
+
+
+def texts(db: Client, key: str) -> list[str | None]:
+    return [entry.text for entry in db.history(key)]
+
+
+def moment_after(db: Client, key: str) -> datetime:
+    """Return the time of the key's last change, once every later write is certain to get a later time."""
+    moment = next(db.history(key)).time
+    wait_until(lambda: datetime.now(UTC) > moment + timedelta(milliseconds=5), "the clock to advance", 10)
+    return moment
+
+
+def test_every_kind_of_change_is_recorded_whichever_client_makes_it(db, address, prefix):
+    key = f"{prefix}a?b#c"
+    old = db.put(key, LARGE, content_type="text/plain")
+    with kvstore.connect(address, timeout=30) as admin:
+        admin.set_policy(prefix, keep_versions=20)
+    assert texts(db, key) == [LARGE]
+    db.put(key, "1")
+    db.incr(key)
+    db.append(key, "0")
+    db.getset(key, "")
+    db.delete(key)
+    db.txn([Put(key, "4"), Incr(key)])
+    db.batch([Put(key, "6"), Delete(key), Put(key, "7", create=True), Put(key, "not applied", create=True)])
+    with pytest.raises(kvstore.VersionMismatch):
+        db.txn([Put(key, "not applied"), Put(f"{prefix}b", "", if_match="*")])
+    with db.lock(prefix) as lock:
+        db.get(key, fence=lock)
+        db.txn([Get(key, lock)])
+    db.touch(key, 600)
+    assert db.delete_prefix(prefix) == 1
+    entries = list(db.history(key))
+    assert [entry.text for entry in entries] == [None, "7", "7", None, "6", "5", None, "", "20", "2", "1", LARGE]
+    assert [entry.version for entry in entries] == sorted({entry.version for entry in entries}, reverse=True)
+    assert (entries[0].deleted, entries[1].json(), entries[2].expires_at, entries[2].token) == (True, 7, None, None)
+    assert abs(entries[1].expires_at - entries[1].time - timedelta(seconds=600)) < timedelta(seconds=30)
+    assert (entries[-1].key, entries[-1].version, entries[-1].content_type) == (key, old.version, "text/plain")
+
+
+def test_retry_adds_no_entry(db, prefix, idempotency_key):
+    db.set_policy(prefix, keep_versions=20)
+    for _ in range(2):
+        db.put(prefix, "1", idempotency_key=idempotency_key)
+        db.incr(prefix, idempotency_key=f"{idempotency_key} incr")
+        db.batch([Put(prefix, "3")], idempotency_key=f"{idempotency_key} batch")
+        db.delete_prefix(prefix, idempotency_key=f"{idempotency_key} delete")
+    assert texts(db, prefix) == [None, "3", "2", "1"]
+
+
+def test_history_is_invisible_to_listings_counts_and_watches(db, prefix):
+    before = db.count()
+    with db.watch() as watch:
+        db.set_policy(prefix, keep_versions=20)
+        db.put(f"{prefix}a", LARGE)
+        assert watch.next(30).key == f"{prefix}a"
+        db.delete_prefix(prefix)
+        event = watch.next(30)
+        assert (event.kind, event.key) == ("delete", f"{prefix}a")
+    assert db.count() == len(list(db.list())) == before
+
+
+def test_old_entries_are_removed_by_number_and_by_age(db, prefix):
+    db.set_policy(prefix, keep_versions=2)
+    for number in range(4):
+        db.put(prefix, f"{number}{LARGE}")
+    assert texts(db, prefix) == [f"3{LARGE}", f"2{LARGE}"]
+    assert db.set_policy(prefix, keep_for=timedelta(seconds=0.1)) == Policy(prefix, 1_000, 0.1)
+    wait_until(lambda: texts(db, prefix) == [f"3{LARGE}"], "the replaced entry to expire", 30)
+
+
+def test_erase_keeps_the_current_value_and_a_removed_policy_keeps_the_history(db, prefix):
+    with pytest.raises(kvstore.NotFound, match="policy set"):
+        texts(db, prefix)
+    db.set_policy(prefix, keep_versions=20)
+    assert texts(db, prefix) == []
+    secret = db.put(prefix, LARGE)
+    db.put(prefix, "public")
+    assert db.erase_history(prefix) == 2
+    assert texts(db, prefix) == ["public"]
+    with pytest.raises(kvstore.NotFound, match=secret.version):
+        db.rollback(prefix, secret)
+    db.put(prefix, "recorded")
+    assert [db.remove_policy(prefix), db.remove_policy(prefix)] == [True, False]
+    db.put(prefix, "not recorded")
+    db.put(prefix, "current")
+    assert texts(db, prefix) == ["current", "recorded", "public"]
+
+
+async def test_rollback_writes_an_old_version_even_from_a_weak_client(db, address, prefix):
+    async with kvstore.connect_async(address, timeout=30, consistency="weak") as weak:
+        assert [await weak.set_policy(prefix, keep_versions=20)] == await weak.policies()
+        first = db.put(prefix, b"\xff" * 600, content_type="image/png", ttl=600)
+        deletion = db.delete(prefix)
+        with pytest.raises(kvstore.VersionMismatch):
+            await weak.rollback(prefix, first.version, if_match=first)
+        written = await weak.rollback(prefix, first.version, if_match=None)
+        found = db.get(prefix)
+        assert (found.value, found.content_type, found.expires_in) == (b"\xff" * 600, "image/png", None)
+        assert found.version == written.version > deletion.version
+        await weak.rollback(prefix, deletion)
+        assert [entry.deleted async for entry in weak.history(prefix)] == [True, False, True, False]
+        assert [step async for step in weak.plan_rollback(prefix, datetime.now(UTC) + timedelta(days=1))] == []
+        assert await weak.erase_history(prefix) == 4
+
+
+def test_weak_write_to_a_key_with_history_is_refused(db, prefix, idempotency_key):
+    key, plain = f"{prefix}kept/a", f"{prefix}plain"
+    db.set_policy(f"{prefix}kept/", keep_versions=20)
+    for write in (
+        lambda: db.put(key, "weak", consistency="weak", idempotency_key=idempotency_key),
+        lambda: db.delete(key, consistency="eventual"),
+        lambda: db.put_many({key: "weak"}, consistency="weak"),
+        lambda: db.delete_prefix(prefix, consistency="weak"),
+    ):
+        with pytest.raises(kvstore.BadRequest, match="only strong writes"):
+            write()
+    refused, written = db.batch([Put(key, "weak"), Put(plain, "weak")], consistency="weak")
+    assert (refused.code, written.key, texts(db, key)) == ("bad-parameter", plain, [])
+    db.put(key, "weak", idempotency_key=idempotency_key)
+    assert texts(db, key) == ["weak"]
+
+
+def test_size_limit_and_history_each_come_from_the_longest_prefix_that_sets_them(db, prefix):
+    key = f"{prefix}small/a"
+    db.put(f"{key}old", "12345")
+    policies = [
+        db.set_policy(prefix, keep_versions=20, keep_for="30d", value_bytes_max=100),
+        db.set_policy(f"{prefix}small/", value_bytes_max=4),
+    ]
+    assert db.policies() == policies == [Policy(prefix, 20, 30 * 86_400, 100), Policy(f"{prefix}small/", None, None, 4)]
+    db.put(key, "1234")
+    for write in (
+        lambda: db.put(key, "12345"),
+        lambda: db.getset(key, "12345"),
+        lambda: db.append(key, "5"),
+        lambda: db.txn([Put(prefix, "not applied"), Append(key, "5")]),
+    ):
+        with pytest.raises(kvstore.TooLarge) as caught:
+            write()
+        assert caught.value.limit == 4
+    assert list(map(type, db.batch([Put(key, "12345"), Put(prefix, "12345")]))) == [kvstore.TooLarge, kvstore.Written]
+    assert (texts(db, key), texts(db, prefix)) == (["1234"], ["12345"])
+    assert db.touch(f"{key}old", 600)
+
+
+def test_plan_lists_the_keys_that_differ_from_an_earlier_time(db, prefix):
+    with pytest.raises(kvstore.NotFound):
+        list(db.plan_rollback(prefix, datetime.now(UTC)))
+    db.set_policy(prefix, keep_versions=3)
+    for name in ("changed", "deleted", "reverted", "trimmed", "untouched"):
+        db.put(prefix + name, name)
+    moment = moment_after(db, f"{prefix}untouched")
+    db.delete(f"{prefix}deleted")
+    for name, value in [("changed", ""), ("created", ""), ("reverted", ""), ("reverted", "reverted")]:
+        db.put(prefix + name, value)
+    for _ in range(3):
+        db.put(f"{prefix}trimmed", "")
+    steps = list(db.plan_rollback(prefix, moment))
+    assert [(step.key.removeprefix(prefix), step.action, step.entry and step.entry.text) for step in steps] == [
+        ("changed", "put", "changed"),
+        ("created", "delete", None),
+        ("deleted", "put", "deleted"),
+        ("trimmed", "unknown", None),
+    ]
+    assert [step.version for step in steps] == [(found := db.get(step.key)) and found.version for step in steps]
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(180)
+def test_plan_undoes_a_prefix_delete_of_several_pages(db, prefix):
+    stored = {f"{prefix}{number:04}": str(number) for number in range(1_100)} | {prefix + "é" * 500: LARGE}
+    db.put_many(stored | {f"{prefix[:-1]}{suffix}": "no history" for suffix in ("", "z")})
+    db.set_policy(prefix, keep_versions=3)
+    db.put(prefix, "")
+    moment = moment_after(db, prefix)
+    assert db.delete_prefix(prefix[:-1]) == len(stored) + 3
+    assert {step.key: step.entry.text for step in db.plan_rollback(prefix[:-1], moment)} == stored | {prefix: ""}
+
+
+@pytest.mark.extended
+def test_history_of_large_values_is_read_in_pages(db, prefix):
+    db.set_policy(prefix, keep_versions=20)
+    stored = [bytes([number]) * (1 << 20) for number in range(6)]
+    for value in stored:
+        db.put(prefix, value)
+    assert [entry.value for entry in db.history(prefix)] == stored[::-1]
+
+
+def test_invalid_arguments_are_rejected(db, prefix):
+    for call in (
+        lambda: db.set_policy(prefix),
+        lambda: db.set_policy(prefix, keep_versions=0),
+        lambda: db.set_policy(prefix, keep_versions=1_001),
+        lambda: db.set_policy(prefix, keep_for=-1),
+        lambda: db.set_policy(prefix, value_bytes_max=0),
+        lambda: db.set_policy("\0", keep_versions=1),
+        lambda: db.rollback(prefix, "latest"),
+        lambda: db.erase_history(""),
+        lambda: list(db.plan_rollback(prefix, datetime.now(UTC).replace(tzinfo=None))),
+    ):
+        with pytest.raises(kvstore.BadRequest, match="Invalid"):
+            call()
+    assert db.policies() == []
