@@ -48,6 +48,9 @@ COMMANDS = (
     "count",
     *ATOMIC_COMMANDS,
     "txn",
+    "history",
+    "rollback",
+    "policy",
     "watch",
     "lock",
     "vote",
@@ -73,7 +76,7 @@ COMMANDS = (
 """The names of all commands, in the order in which `--help` lists them."""
 COMMANDS_WITH_FILE_SUPPORT = (
     *("put", "get", "delete", "list", "exists", "count", *ATOMIC_COMMANDS, "txn", "watch"),
-    *("lock", "vote", "elect", "consul", "import", "export", "health"),
+    *("lock", "vote", "elect", "consul", "import", "export", "health", "history", "rollback", "policy"),
 )
 """The commands that can work on an embedded store, and therefore accept `kvstore --file PATH`."""
 POSIX_ONLY = ("serve", "dev", "demo", "check")
@@ -169,6 +172,10 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       --help, --version
       put --file, get --file, list --file
       delete --prefix, delete --all
+      history --erase, history --yes
+      rollback --prefix, rollback --to, rollback --dry-run, rollback --yes
+      policy set --keep-versions, policy set --keep-for
+      policy set --value-bytes-max
       lock break --fence
       import --format, import --encoding, import --exclude, export --format
       import --dry-run, import --skip-invalid, import --allow-empty

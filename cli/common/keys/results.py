@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from typing import Any
 
 from kvstore.api.paths import value_fields
@@ -51,6 +52,11 @@ def entry_fields(entry: Value | Entry, *, with_value: bool = True) -> dict[str, 
     if entry.expires_in is not None:
         fields["expires_in"] = entry.expires_in
     return fields | (value_fields(entry.value) if with_value and entry.value is not None else {})
+
+
+def time_text(time: datetime) -> str:
+    """Format a time as the HTTP API does: RFC 3339 in UTC, with milliseconds."""
+    return time.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 @contextmanager

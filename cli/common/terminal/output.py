@@ -10,6 +10,7 @@ import errno
 import io
 import json
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -103,13 +104,14 @@ def write_bytes(value: bytes) -> None:
 def json_text(value: Any) -> str:
     """Return the value as JSON that stays valid when it is printed to stdout.
 
-    Characters outside ASCII become JSON escapes, unless stdout is UTF-8 and can encode all of them.
+    Characters outside ASCII become JSON escapes, unless stdout is UTF-8 and can encode all of them. Control
+    characters always do.
     """
     if codecs.lookup(sys.stdout.encoding or "ascii").name == "utf-8":
         with suppress(UnicodeEncodeError):  # a file name that is not UTF-8 holds lone surrogates
             text = json.dumps(value, ensure_ascii=False)
             text.encode()
-            return text
+            return re.sub("[\x7f-\x9f]", lambda control: f"\\u{ord(control[0]):04x}", text)
     return json.dumps(value)
 
 

@@ -1,0 +1,94 @@
+"""The command line of `kvstore rollback`."""
+
+from __future__ import annotations
+
+import os
+from datetime import UTC, datetime, timedelta
+
+import click
+
+from kvstore.api.durations import parse_duration
+from kvstore.cli.common.errors import ExitCode
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.keys.client import with_client
+from kvstore.cli.common.keys.options import if_match_option, parse_if_match
+from kvstore.cli.common.keys.results import write_result_fields
+from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timeout_option
+from kvstore.cli.common.terminal.confirmation import yes_option
+from kvstore.cli.common.terminal.output import show_fields
+
+CLOCK_SKEW_MAX = timedelta(minutes=1)
+"""How far a time may be in the future, because it may come from a node whose clock is ahead."""
+
+
+def _parse_time(text: str) -> datetime:
+    now = datetime.now(UTC)
+    try:
+        time = datetime.fromisoformat(text.upper()) if ":" in text else now - timedelta(seconds=parse_duration(text))
+    except (ValueError, OverflowError):
+        time = None
+    if time is None or time.tzinfo is None or time.timestamp() < 0:
+        raise ValueError(
+            f"{text!r} is not a valid time; use a time with a zone, such as 2026-05-04T09:30:00Z, or a duration with a "
+            "unit, such as 10m for ten minutes ago"
+        )
+    if time > now + CLOCK_SKEW_MAX:
+        raise ValueError(f"{text!r} is in the future; check its time zone")
+    return time
+
+
+@click.command("rollback", cls=DashArgumentCommand)
+@click.argument("key", type=KEY, required=False)
+@click.argument("version", required=False)
+@if_match_option
+@click.option("--prefix", type=KEY, metavar="PREFIX", help="Roll back all keys that start with PREFIX.")
+@click.option(
+    "--to",
+    type=ParsedType("time", _parse_time),
+    help="With --prefix, the time to return to, such as 2026-05-04T09:30:00Z, or 10m for ten minutes ago.",
+)
+@click.option("--dry-run", is_flag=True, help="With --prefix, print the whole plan and write nothing.")
+@yes_option
+@timeout_option
+@store_options
+@click.pass_obj
+def rollback_command(
+    options: CliOptions,
+    *,
+    key: str | None,
+    version: str | None,
+    if_match: str | None,
+    prefix: str | None,
+    to: datetime | None,
+    dry_run: bool,
+    yes: bool,
+) -> ExitCode:
+    """Restore an earlier value of KEY, or of all keys with a prefix.
+
+    \b
+      kvstore rollback KEY VERSION           restore a version from `kvstore history`
+      kvstore rollback --prefix P --to TIME  undo the changes since TIME
+
+    Old values are written as new versions. With --prefix, the command shows its plan, asks before it writes, and
+    retries each request for 60s by default. It skips keys that change after the plan was made (exit code 4), and keys
+    that it cannot restore (exit code 1).
+    """
+    if os.environ.get("KVSTORE_FENCE") and not dry_run:
+        raise click.UsageError(
+            "A rollback cannot send a fencing token. Nothing was changed. Unset KVSTORE_FENCE for this command."
+        )
+    if prefix is not None and to is not None and key is None and if_match is None:
+        from kvstore.cli.commands.rollback.prefix import roll_back_prefix  # noqa: PLC0415 - `--help` starts faster
+
+        return roll_back_prefix(options, prefix, to, dry_run=dry_run, yes=yes)
+    if key is None or version is None or prefix is not None or to is not None or dry_run:
+        raise click.UsageError(
+            "Give either KEY VERSION [--if-match V], or --prefix P --to TIME [--dry-run]. Nothing was changed."
+        )
+    written = with_client(
+        options,
+        lambda client: client.rollback(key, version, if_match=parse_if_match(if_match), timeout=options.timeout),
+        f"the rollback of {key!r}",
+    )
+    show_fields(write_result_fields(written), options.output)
+    return ExitCode.DONE
