@@ -35,6 +35,7 @@ from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows, wants_json
 from kvstore.errors import OutcomeUnknown
 from kvstore.server.auth.permissions import PermissionGrant
+from kvstore.server.auth.rates import parse_rate, rate_text
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
@@ -104,6 +105,12 @@ def token_command() -> None:
     "as 24h. A revocation can take as long to reach that node.",
 )
 @option(
+    "--rate",
+    type=ParsedType("rate", parse_rate),
+    help="Limit the token's requests per second at each node, such as 500/s. Each operation of a batch counts as a "
+    "request. [default: no limit]",
+)
+@option(
     "--out",
     type=NewPath(path_type=Path),
     metavar="FILE",
@@ -119,18 +126,21 @@ def create_command(
     allow: tuple[PermissionGrant, ...],
     expires: float | None,
     offline: float | None,
+    rate: int | None,
     out: Path | None,
 ) -> None:
     """Create a token called NAME and print it.
 
     The token is shown only once, and cannot be retrieved later.
     """
-    request_body = {"name": name, "allow": list(map(str, allow))}
+    request_body: dict[str, object] = {"name": name, "allow": list(map(str, allow))}
     out = None if str(out) == "-" else out
     if expires is not None:
         request_body["expires"] = duration_text(expires)
     if offline is not None:
         request_body["offline"] = duration_text(offline)
+    if rate is not None:
+        request_body["rate"] = rate_text(rate)
     if out is None:
         created = _create_token(options, request_body)
     else:
@@ -146,6 +156,8 @@ def create_command(
     location = "Save it now, because it is not shown again" if out is None else f"Its only copy is in {out}"
     if created.get("offline"):
         validity += f", with an offline time of {created['offline']}"
+    if created.get("rate"):
+        validity += f", with a rate limit of {created['rate']} at each node"
     permissions = ", ".join(created["allow"]) or "none (see --allow)"
     note(f"The token {created['name']} is valid {validity}. Permissions: {permissions}. {location}.")
 
@@ -188,9 +200,9 @@ def _new_file(path: Path) -> Iterator[TextIO]:
 @common_options
 @click.pass_obj
 def list_command(options: CliOptions) -> None:
-    """List the tokens with their permissions, expiry times and offline times."""
+    """List the tokens with their permissions, expiry times, offline times and rate limits."""
     tokens = with_nodes(options, lambda nodes: nodes.get_json(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
-    columns = ("name", "allow", "expires_at", "expired", "created_by", "offline")
+    columns = ("name", "allow", "expires_at", "expired", "created_by", "offline", "rate")
     show_rows("tokens", [_format_token(token, options) for token in tokens], columns, options.output)
 
 
@@ -242,5 +254,5 @@ def _format_token(token: Token, options: CliOptions) -> Token:
     if wants_json(options.output):
         return token
     expires_at = re.sub(r"\.\d+", "", token["expires_at"] or "never")
-    offline = token.get("offline") or "-"  # Older nodes do not send this field.
-    return {**token, "allow": " ".join(token["allow"]) or "-", "expires_at": expires_at, "offline": offline}
+    limits = {field: token.get(field) or "-" for field in ("offline", "rate")}  # Older nodes do not send these fields.
+    return {**token, "allow": " ".join(token["allow"]) or "-", "expires_at": expires_at, **limits}

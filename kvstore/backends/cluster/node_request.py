@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
+from kvstore.api.paths import ELECTIONS, LOCKS
 from kvstore.backends.cluster.transport.messages import READ_METHODS, NodeResponse
 from kvstore.errors import KvstoreError
 
@@ -81,6 +82,11 @@ class Request(Struct, frozen=True):
     def is_read(self) -> bool:
         """Return True if the request's HTTP method is GET or HEAD."""
         return self.method in READ_METHODS
+
+    @property
+    def is_lease_update(self) -> bool:
+        """Return True if the request renews or releases a lease."""
+        return self.path.startswith((LOCKS, ELECTIONS)) and self.method in ("PUT", "DELETE")
 
     @property
     def is_weak(self) -> bool:

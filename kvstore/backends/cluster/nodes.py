@@ -91,7 +91,8 @@ class Nodes(NodePool):
             requests = self._blocking_requests
             try:
                 requests[attempts] = None
-                if len(requests) > REQUESTS_MAX and not await self._wait_for_slot(requests, attempts):
+                must_queue = len(requests) > REQUESTS_MAX and not request.is_lease_update
+                if must_queue and not await self._wait_for_slot(requests, attempts):
                     raise _too_many_requests_error(request, attempts)
                 response = await attempts.run()
             except KvstoreError:
@@ -103,7 +104,9 @@ class Nodes(NodePool):
                 await self.finish_measuring(attempts.deadline_s)
             return response
         attempts = RequestAttempts(self, request, timeout_s, False)
-        if request.wait_s > 0:  # A wait for a lock may last minutes, and must not block other requests.
+        # A wait for a lock may last minutes, and must not block other requests. A lease must not expire behind requests
+        # that wait for a rate limit.
+        if request.wait_s > 0 or request.is_lease_update:
             return await attempts.run()
         try:
             if self._concurrency_limit.locked():

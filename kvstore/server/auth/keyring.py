@@ -50,6 +50,7 @@ class Caller(NamedTuple):
     permissions: PermissionSet
     expires_ms: int | None = None
     offline_ms: int | None = None
+    rate_per_s: int | None = None
 
 
 AUTH_DISABLED = Caller(None, ALL_PERMISSIONS)
@@ -108,6 +109,10 @@ class Keyring:
         """
         digest = tokens.digest_of(secret)
         return ROOT if digest == self._root_digest else self._by_digest.get(digest)
+
+    def rates_by_name(self) -> dict[str, int | None]:
+        """Return the rate limit of every token in the cache, including the root token."""
+        return {tokens.ROOT: None} | {row.name: row.rate_per_s for row in self._rows}
 
     def is_fresh(self, now_ms: int) -> bool:
         """Return True if the cached table of access tokens can still be trusted.
@@ -213,7 +218,8 @@ class Keyring:
     def _set_tokens(self, rows: list[TokenRecord]) -> None:
         self._rows = rows
         self._by_digest = {
-            row.digest: Caller(row.name, PermissionSet(row.grants), row.expires_ms, row.offline_ms) for row in rows
+            row.digest: Caller(row.name, PermissionSet(row.grants), row.expires_ms, row.offline_ms, row.rate_per_s)
+            for row in rows
         }
         self._offline_tokens = [row for row in rows if row.offline_ms]
         self.callers_by_header.clear()

@@ -42,6 +42,8 @@ class TokenRecord(msgspec.Struct, frozen=True):
     """For how long after its last strong read of the table a node accepts this token for weak and eventual requests.
     Older releases ignore this field, and drop it when they rewrite the table.
     """
+    rate_per_s: int | None = None
+    """The most requests per second that each node serves for this token. Older releases ignore and drop it too."""
 
     def is_expired(self, now_ms: int) -> bool:
         return self.expires_ms is not None and self.expires_ms <= now_ms

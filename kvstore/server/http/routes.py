@@ -63,6 +63,8 @@ ADMIN = Requirement(Scope.EVERYTHING, (Permission.ADMIN,))
 PER_OPERATION = Requirement(Scope.EACH)
 PER_BATCH_OPERATION = Requirement(Scope.EACH, allows_offline=True)
 ANY_TOKEN = Requirement(Scope.NOTHING, allows_offline=True)
+DISCOVERY = Requirement(Scope.NOTHING, allows_offline=True, is_rate_limited=False)
+"""For the routes from which clients learn the members. A client at its rate limit must still be able to fail over."""
 HEALTH = Requirement(Scope.HEALTH, allows_offline=True)
 METRICS = Requirement(Scope.METRICS, allows_offline=True)
 PUBLIC = Requirement(Scope.ANYBODY)
@@ -230,8 +232,8 @@ def _cluster_routes(service: HttpService) -> RouteGroup:
 
     return {
         "/v1/repair": {"POST": Route(status.repair, ADMIN, NODE, parsers["repair"], check_headers=_accepts_json)},
-        paths.CLUSTER: get(status.overview),
-        f"{paths.CLUSTER}/homes": get(status.preference_lists),
+        paths.CLUSTER: get(status.overview, DISCOVERY),
+        f"{paths.CLUSTER}/homes": get(status.preference_lists, DISCOVERY),
         f"{paths.CLUSTER}/partitions": get(status.placement, READ_KEY, "placement"),
         **{
             f"{paths.CLUSTER}/{name}": {"POST": admin(partial(membership.stage, kind))}
@@ -239,6 +241,7 @@ def _cluster_routes(service: HttpService) -> RouteGroup:
         },
         paths.STATS: get(status.stats),
         f"{paths.STATS}/history": get(status.stats_history),
+        f"{paths.STATS}/tokens": get(tokens.stats, ADMIN),
         paths.PLAN: _get_and_head(admin(membership.plan)),
         paths.COMMIT: {"POST": admin(membership.commit)},
         paths.PROGRESS: _get_and_head(admin(membership.progress)),

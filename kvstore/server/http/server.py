@@ -24,6 +24,7 @@ from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.access.guard import RequestGuard
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.overload import OverloadController
+from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
@@ -101,7 +102,8 @@ class HttpServer:
         access = None
         if config.root_token_file is not None:
             keyring = Keyring(config.root_token_file, backend.token_store, wall_ms)
-            access = AccessControl(config, keyring, view, wall_ms)
+            rates = RateLimiter(keyring, lambda: self._listener.opened)
+            access = AccessControl(config, keyring, rates, view, wall_ms)
         self.service: HttpService = HttpService(
             backend=backend,
             locks=locks,

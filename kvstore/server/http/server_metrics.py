@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
+from kvstore.server.http.admission.rate_limits import TokenUsage
 from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.handlers.watch import WatchStreams
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
@@ -68,7 +69,7 @@ def register_watch_metrics(metrics: Metrics, streams: WatchStreams) -> None:
 
 
 def register_security_metrics(service: HttpService) -> None:
-    """Register the metrics for authentication failures and for the audit log."""
+    """Register the metrics for authentication failures, the use of each token, and the audit log."""
     metrics = service.metrics
     access = service.access
     audit = service.audit
@@ -76,6 +77,21 @@ def register_security_metrics(service: HttpService) -> None:
     def failures() -> _ValuesByLabel:
         return {} if access is None else {(reason,): count for reason, count in access.failures.items()}
 
+    def by_token(count: Callable[[TokenUsage], int]) -> _ValuesByLabel:
+        return {} if access is None else {(name,): count(usage) for name, usage in access.rates.usage_by_name().items()}
+
+    metrics.counter(
+        "kvstore_token_requests",
+        "Requests and operations of each access token",
+        lambda: by_token(lambda usage: usage.requests),
+        ("token",),
+    )
+    metrics.counter(
+        "kvstore_token_rejections",
+        "Requests and operations that exceeded the rate limit of their access token",
+        lambda: by_token(lambda usage: usage.rejected),
+        ("token",),
+    )
     metrics.counter("kvstore_auth_failures", "Requests that failed a token or permission check", failures, ("reason",))
     metrics.counter(
         "kvstore_audit_lines_lost",

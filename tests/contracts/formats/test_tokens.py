@@ -19,6 +19,11 @@ OFFLINE_TABLE = bytes.fromhex(
     "616e74739192a472656164a46170702faa637265617465645f6d73cf000001a0c4506c00aa637265617465645f6279a4726f6f74aa657870"
     "697265735f6d73c0aa6f66666c696e655f6d73ce05265c00"
 )
+RATE_TABLE = bytes.fromhex(
+    "9188a46e616d65a36a6f62a6646967657374c420cc8f8a9cb1be2c764baf7060738aa328879b6d7c025b193d29c2346c1183c767a6677261"
+    "6e74739192a472656164a46170702faa637265617465645f6d73cf000001a0c4506c00aa637265617465645f6279a4726f6f74aa65787069"
+    "7265735f6d73c0aa6f66666c696e655f6d73ce05265c00aa726174655f7065725f73cd01f4"
+)
 SAVED_TOKENS = bytes.fromhex(
     "86aa636c75737465725f6964a26331a776657273696f6e07a6746f6b656e739187a46e616d65a474696c6ca6646967657374c420cc8f8a9c"
     "b1be2c764baf7060738aa328879b6d7c025b193d29c2346c1183c767a66772616e74739192a472656164a46170702faa637265617465645f"
@@ -31,12 +36,17 @@ def test_pinned_token_table_is_decoded() -> None:
     (token,) = decode(TABLE)
     assert (token.name, token.digest, token.created_by) == ("shop", digest_of("kvs_" + "0" * 64), "root")
     assert (list(map(str, token.grants)), token.expires_ms) == (["read:app/", "admin:"], 1_799_000_000_000)
-    assert token.offline_ms is None
+    assert (token.offline_ms, token.rate_per_s) == (None, None)
 
 
 def test_pinned_table_with_an_offline_token_is_decoded() -> None:
     (token,) = decode(OFFLINE_TABLE)
     assert (token.name, token.offline_ms) == ("till", 86_400_000)
+
+
+def test_pinned_table_with_a_rate_is_decoded() -> None:
+    (token,) = decode(RATE_TABLE)
+    assert (token.name, token.offline_ms, token.rate_per_s) == ("job", 86_400_000, 500)
 
 
 def test_pinned_saved_tokens_are_decoded() -> None:

@@ -62,9 +62,16 @@ def test_offline_time_is_shown_by_list_and_whoami(cli: Cli) -> None:
     assert cli("token", "create", "endless", "--offline=never").code == ExitCode.USAGE
 
 
+def test_rate_is_shown_by_list_and_whoami(cli: Cli) -> None:
+    token = cli("token", "create", "batch-job", "--rate=500/s").out.decode().strip()
+    assert cli("token", "whoami", KVSTORE_TOKEN=token).json()["rate"] == "500/s"
+    assert b"500/s" in cli("token", "list", "-o", "table").out
+    assert cli("token", "create", "unitless", "--rate=500").code == ExitCode.USAGE
+
+
 def test_revoke_rejects_a_token_in_place_of_its_name(cli: Cli) -> None:
     token = cli("token", "create", "lasting", "--expires=never", "--out=-").out.decode().strip()
-    identity = {"name": "lasting", "allow": [], "expires_at": None, "offline": None}
+    identity = {"name": "lasting", "allow": [], "expires_at": None, "offline": None, "rate": None}
     assert cli("token", "whoami", KVSTORE_TOKEN=token).json() == identity
     rejected = cli("token", "revoke", token)
     assert (rejected.code, "whoami" in rejected.err, token in rejected.err) == (ExitCode.USAGE, True, False)

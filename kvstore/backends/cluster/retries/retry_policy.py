@@ -1,7 +1,8 @@
 """Decides whether and when a failed request is retried, and which error its caller gets. The module does no I/O.
 
 - If the node was not reached, or the node itself responded with 429, 503 or 507, the request was not applied. The
-  request goes to another node, or to the same node after its Retry-After or a back-off delay.
+  request goes to another node, or to the same node after its Retry-After or a back-off delay. A request that exceeds
+  its token's rate limit first waits, if it has the time, so that the excess load does not spread to the other nodes.
 - If the response was lost, was 500 or 504, or was a proxy's report of a failure, a read is retried. So is a write that
   is harmless if it is applied twice: a lock request, a vote, or a write that is conditional on one version. Any other
   write without an idempotency key ends with OutcomeUnknown, and is never sent again.
@@ -164,12 +165,19 @@ class RetryPolicy:
         # A node's response tells the caller more than a failure to reach another node.
         if self.error is None or not isinstance(error, NoNodeReachable) or isinstance(self.error, NoNodeReachable):
             self.error = error
+        self._schedule_retry(endpoint, error)
+
+    def _schedule_retry(self, endpoint: str, error: KvstoreError) -> None:
         self._delays_s[endpoint] = BACKOFF.next_delay_s(self._delays_s.get(endpoint, BACKOFF.first_s))
         pause_s = BACKOFF.with_jitter(self._delays_s[endpoint], self._pool.random.uniform)
-        pause_s = max(pause_s, error.fields.get("retry_after", 0.0))
-        is_lasting = "is_lasting" in error.fields or error.code == request.lasting_code
+        is_rate_limited = error.code == "rate-limited"
+        pause_s = max(pause_s, error.fields.get("retry_after_s" if is_rate_limited else "retry_after", 0.0))
+        is_lasting = "is_lasting" in error.fields or error.code == self._request.lasting_code
         skip_endpoint = not (self._pool.retry or self._is_in_doubt) or is_lasting
         self.not_before_s[endpoint] = math.inf if skip_endpoint else self._now_s() + pause_s
+        if is_rate_limited and not skip_endpoint and pause_s < self.remaining_s() / 2:
+            for other in self._pool.endpoints:
+                self.not_before_s[other] = max(self.not_before_s.get(other, 0.0), self.not_before_s[endpoint])
 
     def _interpret_foreign_404(self, error: KvstoreError) -> KvstoreError:
         """Return the error for a 404 that no node wrote.

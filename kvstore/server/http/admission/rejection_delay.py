@@ -3,6 +3,8 @@
 A few hundred clients that retry as soon as they are rejected can keep a node busy with nothing but rejections. Delaying
 each rejection slows those clients down. It does not help against clients that send at a fixed rate, because they just
 open more connections. The node cannot see which kind of clients it has, so it tries a delay and measures the effect.
+
+rate_limits.py uses a further instance for the 429 responses of each access token.
 """
 
 from __future__ import annotations

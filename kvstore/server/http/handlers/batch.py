@@ -26,6 +26,7 @@ async def post_batch(context: RequestContext) -> Response:
     sessions.reject(context)
     operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
     reparse_query(context)
+    context.count_operations(len(operations))
     service = context.service
     params = context.params
     async with service.overload.bulk.step(len(operations), params.timeout_s) as left_s:

@@ -2,7 +2,7 @@
 
 The request is not atomic. It goes through the keys page by page until it reaches the end, reaches its `limit`, or has
 used half of its timeout. The field `next` in the response then says where to continue. So no request runs for long, and
-a client can show its progress.
+a client can show its progress. For a token with a rate limit, a request deletes one page of at most a second's keys.
 """
 
 from __future__ import annotations
@@ -100,7 +100,8 @@ class _PrefixScan:
         params = context.params
         context.reauthenticate()
         sizes, self._after = await self._read(params.after.encode(), bytes_max)
-        while self._after is not None and not params.limit and self._has_time():
+        context.count_operations(len(sizes))
+        while self._after is not None and not (params.limit or context.caller.rate_per_s) and self._has_time():
             reading = context.service.tasks.spawn(self._read_ahead(self._after, bytes_max), "list the keys of a prefix")
             try:
                 began_s = asyncio.get_running_loop().time()
@@ -116,6 +117,7 @@ class _PrefixScan:
                 raise page
             context.reauthenticate()
             sizes, self._after = page
+            context.count_operations(len(sizes) + 1)  # The first page has used the request's own count.
         yield sizes
 
     def _resize_pages(self, keys: int, took_s: float) -> None:
@@ -140,6 +142,7 @@ class _PrefixScan:
         page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else self._page_keys
         if context.service.backend.has_history_under(context.params.prefix.encode()):
             page_keys = min(page_keys, HISTORY_PAGE_KEYS)
+        page_keys = min(page_keys, context.caller.rate_per_s or page_keys)
         page = await readable_page(context, after, context.params.limit or page_keys, "deleted")
         sizes = {row.key: row.size for row in page.entries}
         if bytes_max is not None and sum(sizes.values()) > bytes_max:

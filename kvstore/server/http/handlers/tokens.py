@@ -1,4 +1,4 @@
-"""Handles /v1/tokens and /v1/whoami, which manage access tokens.
+"""Handles /v1/tokens, /v1/whoami and /v1/stats/tokens, which manage access tokens and show their use.
 
 These routes also work while authentication is off, so that tokens can be handed out before it is turned on.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from math import inf
 from typing import Annotated, cast
 
 from msgspec import Meta, Struct
@@ -18,9 +19,11 @@ from kvstore.api.limits import TTL_S_MAX
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import Register, RegisterError
+from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
 from kvstore.server.auth import tokens
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission, PermissionGrant
+from kvstore.server.auth.rates import RATE_PATTERN, parse_rate, rate_text
 from kvstore.server.auth.tokens import TokenRecord
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import duration_ms
@@ -73,6 +76,15 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
             extra_json_schema={"override": {"anyOf": [{"use": "token lifetime"}, {"type": "null"}]}},
         ),
     ] = None
+    rate: Annotated[
+        str | None,
+        Meta(
+            description="The most requests per second that each node serves for the token, from `1/s` to `1000000/s`. "
+            "By default there is no limit. Without `admin` for all keys, a caller that has a rate limit must set one, "
+            "and can grant at most its own.",
+            extra_json_schema={"pattern": f"^{RATE_PATTERN}$"},
+        ),
+    ] = None
 
 
 async def create(context: RequestContext) -> Response:
@@ -90,17 +102,23 @@ async def create(context: RequestContext) -> Response:
         raise invalid_parameter("allow", str(error)) from None
     offline_ms = None if new.offline is None else _limited_duration_ms("offline", new.offline)
     audited_offline = {"offline_time": _duration_text(offline_ms)} if offline_ms else {}
-    context.audit_entries = [{"name": name, "allow": list(map(str, grants)), **audited_offline}]
+    try:
+        rate_per_s = None if new.rate is None else parse_rate(new.rate)
+    except ValueError as error:
+        raise invalid_parameter("rate", str(error)) from None
+    audited_rate = {"rate": new.rate} if rate_per_s else {}
+    context.audit_entries = [{"name": name, "allow": list(map(str, grants)), **audited_offline, **audited_rate}]
     if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:
         raise access.permission_denied(caller, PermissionGrant(Permission.ADMIN, unmanaged.prefix))
-    if access is not None and not _may_grant_offline_time(caller, offline_ms):
+    if access is not None and (excess := _beyond_own_limits(caller, offline_ms, rate_per_s)):
         problem = access.permission_denied(caller, _ADMIN_OF_ALL)
         problem.detail = (
-            f"Permission denied: the token {caller.name} cannot grant a longer offline time than its own "
-            f"({_duration_text(caller.offline_ms) or 'none'}). No token was created. "
+            f"Permission denied: the token {caller.name} cannot grant {excess}. No token was created. "
             "Use a token that was created with `--allow admin`, or the root token."
         )
         raise problem
+    if rate_per_s:
+        _require_rate_support(context)
     secret = tokens.new_secret()
     now_ms = context.service.wall_ms()
     expiries = (
@@ -108,7 +126,7 @@ async def create(context: RequestContext) -> Response:
         None if new.expires is None else now_ms + _limited_duration_ms("expires", new.expires),
     )
     expires_ms = min(filter(None, expiries), default=None)
-    token = TokenRecord(name, tokens.digest_of(secret), grants, now_ms, caller.name, expires_ms, offline_ms)
+    token = TokenRecord(name, tokens.digest_of(secret), grants, now_ms, caller.name, expires_ms, offline_ms, rate_per_s)
     with _token_table(context, "changed", CREATE_UNKNOWN) as register:
         await tokens.add(register, token, context.params.timeout_s)
     return json_response(_describe_token(token, now_ms) | {"token": secret}, 201)
@@ -147,7 +165,7 @@ async def revoke(context: RequestContext) -> Response:
 
 
 async def whoami(context: RequestContext) -> Response:
-    """Handle GET /v1/whoami: respond with the name, permissions, expiry and offline time of the caller's token."""
+    """Handle GET /v1/whoami: respond with the name, permissions, expiry and limits of the caller's token."""
     caller = context.caller
     return json_response(
         {
@@ -155,13 +173,47 @@ async def whoami(context: RequestContext) -> Response:
             "allow": list(map(str, caller.permissions.grants)),
             "expires_at": caller.expires_ms and rfc3339(caller.expires_ms),
             "offline": _duration_text(caller.offline_ms),
+            "rate": rate_text(caller.rate_per_s),
         }
     )
 
 
-def _may_grant_offline_time(caller: Caller, offline_ms: int | None) -> bool:
-    """Return True unless the administrator of a prefix would create a token that is harder to revoke than its own."""
-    return (offline_ms or 0) <= (caller.offline_ms or 0) or caller.permissions.can_administer(_ADMIN_OF_ALL)
+async def stats(context: RequestContext) -> Response:
+    """Handle GET /v1/stats/tokens: respond with this node's count of requests and rejections for each token."""
+    access = context.service.access
+    rates = {} if access is None else access.keyring.rates_by_name()
+    used = {} if access is None else access.rates.usage_by_name()
+    rows = [
+        {
+            "name": name,
+            "rate": rate_text(rates[name]),
+            "requests": used[name].requests if name in used else 0,
+            "rejected": used[name].rejected if name in used else 0,
+        }
+        for name in sorted(rates)
+    ]
+    return json_response({"node": context.service.view.node_name, "tokens": rows})
+
+
+def _beyond_own_limits(caller: Caller, offline_ms: int | None, rate_per_s: int | None) -> str:
+    """Describe how a new token would be less restricted than the administrator of a prefix who creates it, if it is."""
+    if caller.permissions.can_administer(_ADMIN_OF_ALL):
+        return ""
+    if (offline_ms or 0) > (caller.offline_ms or 0):
+        return f"a longer offline time than its own ({_duration_text(caller.offline_ms) or 'none'})"
+    if (rate_per_s or inf) > (caller.rate_per_s or inf):
+        return f"a higher rate than its own ({rate_text(caller.rate_per_s)}), or an unlimited one"
+    return ""
+
+
+def _require_rate_support(context: RequestContext) -> None:
+    """Raise Problem if a member might ignore a rate limit, and erase it when it next changes the token table."""
+    if older := [member.name for member in context.service.view.members if (member.protocol or 0) < POLICY_PROTOCOL]:
+        detail = (
+            f"Not supported yet: rate limits need a newer release on every member, but {', '.join(older)} reported an "
+            "older release or none. No token was created. Upgrade or start these members."
+        )
+        raise Problem("not-yet-supported", detail)
 
 
 def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) -> PermissionGrant | None:
@@ -222,4 +274,5 @@ def _describe_token(token: TokenRecord, now_ms: int) -> dict[str, object]:
         "expires_at": token.expires_ms and rfc3339(token.expires_ms),
         "expired": token.is_expired(now_ms),
         "offline": _duration_text(token.offline_ms),
+        "rate": rate_text(token.rate_per_s),
     }

@@ -89,6 +89,7 @@ async def post_txn(context: RequestContext) -> Response:
     """Run a transaction, and respond with one result for each operation. Comparisons have no result."""
     validation.require_strong("transaction", context.params.level, "written")
     edits, locations = await _parse_request(context, context.service.value_bytes_max)
+    context.count_operations(len(edits))
     completed = await transact(context, edits, atomic_writes.fingerprints_of_transaction(context, edits))
     return _response(context, edits, locations, completed)
 

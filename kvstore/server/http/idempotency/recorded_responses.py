@@ -51,7 +51,7 @@ FINISH_RETRY_S = 0.25
 """The pause between two attempts to store the response in the idempotency record."""
 GROUP_INTERVAL_S = 0.05
 """During a bulk load, the responses of all batches that end within this interval are stored together."""
-_RETRYABLE_STATUSES = (401, 503, 507)
+_RETRYABLE_STATUSES = (401, 429, 503, 507)
 """A response with one of these statuses is not recorded, so that a retry runs the request again."""
 
 

@@ -216,6 +216,11 @@ class RequestContext:
             assert self.route is not None
             access.authenticate(self, self.route)
 
+    def count_operations(self, operations: int) -> None:
+        """Count the request as this many against its token's rate limit. Call this before any work: it may raise."""
+        if (access := self.service.access) is not None:
+            access.rates.admit_operations(self.caller, operations, self._dispatcher.clock())
+
     def upgrade_to_strong(self) -> None:
         """Run the request at the strong level. Raises Problem if its token was accepted only as an offline token."""
         self.params = self.params.at_strong_level(self.service.view.topology.majority)

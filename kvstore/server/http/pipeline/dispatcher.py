@@ -11,7 +11,6 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
 from functools import partial
-from http import HTTPStatus
 from time import monotonic
 from typing import Protocol
 
@@ -32,7 +31,7 @@ from kvstore.server.http.pipeline import event_source
 from kvstore.server.http.pipeline.audit import audit_lines
 from kvstore.server.http.pipeline.context import ClientInfo, OnResponse, RequestContext, Route
 from kvstore.server.http.pipeline.errors import loggable_path, render_problem
-from kvstore.server.http.pipeline.rejections import OVERLOADED, RejectionSender
+from kvstore.server.http.pipeline.rejections import RETRY_LATER_STATUSES, RejectionSender
 from kvstore.server.http.pipeline.route_table import RouteTable, no_route_problem
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest
@@ -103,7 +102,7 @@ class Dispatcher:
 
         1. The HTTP version, framing, Host and Origin are acceptable.
         2. A route exists for the path and the method.
-        3. The caller has the permission that the route requires.
+        3. The caller is within its rate limit, and has the permission that the route requires.
         4. No restore is unfinished, if the route reads or writes data.
         5. Admission control has capacity for this kind of request.
         6. The headers, the key or name, and the query parameters are valid.
@@ -156,7 +155,7 @@ class Dispatcher:
     def dispatch_call(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
         """Handle one sub-request of `POST /v1/calls`.
 
-        Its response is never served from the cache of serialized 503s.
+        Its response is never served from the cache of serialized rejections.
         """
         context = RequestContext(self, request, request.parse_cache, client, on_response)
         context.is_call = True
@@ -196,7 +195,7 @@ class Dispatcher:
         except BaseException:  # The client has disconnected, or the node is shutting down.
             context.end(None)
             raise
-        if response.status == HTTPStatus.SERVICE_UNAVAILABLE and event_source.is_event_source(request):
+        if response.status in RETRY_LATER_STATUSES and event_source.is_event_source(request):
             response = event_source.retry_later(request, response)
         if request_trace.HEADER in request.headers and self._observer is not None:
             response = await self._observer.add_trace(context, response)
@@ -261,7 +260,7 @@ class Dispatcher:
         response.common_headers = self._common_headers(context.request_id)
         if context.session is not None:
             response.common_headers += f"{sessions.HEADER}: {context.session}\r\n"
-        if status != OVERLOADED:
+        if status not in RETRY_LATER_STATUSES:
             self._overload.rejection_delay.on_response()
         if self.draining:
             response.keep_alive = False

@@ -1,7 +1,7 @@
 """Keeps a browser's EventSource reconnecting while a node can't serve its watch.
 
 An EventSource reconnects after a stream has ended, but gives up for good after any status other than 200 (WHATWG HTML,
-section 9.2.3). It therefore gets an empty stream where every other client gets 503.
+section 9.2.3). It therefore gets an empty stream where every other client gets 429 or 503.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def is_event_source(request: BaseRequest) -> bool:
 
 
 def retry_later(request: BaseRequest, rejection: Response) -> Response:
-    """Convert a 503 for a browser's watch into an event stream that only tells the browser when to reconnect.
+    """Convert a rejection of a browser's watch into an event stream that only tells the browser when to reconnect.
 
     The error is included as a comment. The browser treats the stream as open, so the page may list the keys and then
     miss changes until it reconnects. A watch without an event id is therefore given an invalid one. When the browser

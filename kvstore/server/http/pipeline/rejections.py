@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from kvstore.api.paths import KEYS
-from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.server.auth.failed_attempts import FailedAttempts
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection
+from kvstore.server.http.admission.rate_limits import RateLimited
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import timeout_in_query
 from kvstore.server.http.pipeline.context import REQUEST_ID, OnResponse, RequestContext, RequestOwner
@@ -19,20 +21,21 @@ from kvstore.server.http.responses.problems import overloaded
 from kvstore.server.http.responses.receipts import rejection_receipt
 from kvstore.server.http.responses.response import PrebuiltResponse, Response
 
-OVERLOADED = 503
+RETRY_LATER_STATUSES = (429, 503)
 CACHED_REJECTION_S = 0.2
-"""How long a serialized 503 response is reused. The time is short because the response includes the Date header."""
+"""How long a serialized rejection is reused. The time is short because the response includes the Date header."""
 DELAY_SHARE_MAX = 0.5
-"""A 503 response is delayed by at most this fraction of the request's `timeout`, so that it arrives before the
+"""A rejection is delayed by at most this fraction of the request's `timeout`, so that it arrives before the
 deadline.
 """
 
 
 class CachedRejection(NamedTuple):
-    """A serialized 503 response that an overloaded node can send again to requests with the same method and headers."""
+    """A serialized 429 or 503 response that the node can send again to requests with the same method and headers."""
 
-    admission: AdmissionController
-    """The admission controller whose concurrency limit caused the rejection."""
+    status: int
+    rejects_again: Callable[[float], bool]
+    """Returns whether the limit that caused the rejection is still reached at a given time, and counts it if so."""
     parts: list[bytes]
     """The bytes of the response, split where the request id must be inserted. All generated ids have the same length,
     so Content-Length stays correct.
@@ -41,7 +44,7 @@ class CachedRejection(NamedTuple):
 
 
 class RejectionSender:
-    """Sends error responses. It may delay a 401 to slow down token guessing, or a 503 to slow down retries."""
+    """Sends error responses. It may delay a 401 to slow down token guessing, or a 429 or 503 to slow down retries."""
 
     def __init__(self, dispatcher: RequestOwner, log_requests: bool) -> None:
         service = dispatcher.service
@@ -56,18 +59,22 @@ class RejectionSender:
         """End a request with the error response for an exception."""
         if isinstance(error, OverloadRejection):
             self._reject_overloaded(context, error)
+        elif isinstance(error, RateLimited):
+            context.exclude_from_latency()
+            delay_s = error.usage.delay.on_rejection(context.started_s)
+            self._send_retry_later(context, context.error_response(error), delay_s, error.usage.rejects_again)
         elif isinstance(error, InvalidToken):
             self._reject_invalid_token(context, error)
         else:
             context.send(context.error_response(error))
 
     def send_cached(self, cached: CachedRejection, request: FastRequest, on_response: OnResponse) -> bool:
-        """Send a cached 503 response if it still applies, without creating a RequestContext. Return whether it did."""
+        """Send a cached rejection if it still applies, without creating a RequestContext. Return whether it did."""
         dispatcher = self._dispatcher
         now_s = dispatcher.clock()
-        if now_s > cached.until_s or dispatcher.draining or not self._overload.rejects_again(cached.admission, now_s):
+        if now_s > cached.until_s or dispatcher.draining or not cached.rejects_again(now_s):
             return False
-        self._metrics.count_request(request.method, "", OVERLOADED, 0.0)
+        self._metrics.count_request(request.method, "", cached.status, None)
         on_response(PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts)))
         return True
 
@@ -84,21 +91,28 @@ class RejectionSender:
     def _reject_overloaded(self, context: RequestContext, rejection: OverloadRejection) -> None:
         """Send a 503 response for overload, delayed if the node is slowing down clients that retry too fast."""
         request = context.request
-        path, _, query = request.raw_path.partition("?")
-        receipt = rejection_receipt(self._view, "") if path.startswith(PATHS_WITH_RECEIPT) else ""
+        receipt = rejection_receipt(self._view, "") if request.raw_path.startswith(PATHS_WITH_RECEIPT) else ""
         if context.idempotency.may_be_unannounced_retry:
             response = context.error_response(overloaded(OVERLOADED_DETAIL, max(1.0, rejection.wait_s)))
         else:
             response = rejection.response(request.method, receipt, context.request_id)
         delay_s = self._overload.rejection_delay.on_rejection(context.started_s)
-        if delay_s and query:
+        rejects_again = rejection.admission and partial(self._overload.rejects_again, rejection.admission)
+        self._send_retry_later(context, response, delay_s, rejects_again)
+
+    def _send_retry_later(
+        self, context: RequestContext, response: Response, delay_s: float, rejects_again: Callable[[float], bool] | None
+    ) -> None:
+        """Send a 429 or 503 response after a delay, or else send it now and cache it if `rejects_again` is given."""
+        request = context.request
+        if delay_s and (query := request.raw_path.partition("?")[2]):
             delay_s = min(delay_s, DELAY_SHARE_MAX * timeout_in_query(query))
         if delay_s and context.is_fully_received:  # A body that is still arriving would use memory during the delay.
             self._send_later(context, response, delay_s)
             return
         context.send(response)
-        if isinstance(request, FastRequest):
-            self._cache(rejection, response, context, request)
+        if rejects_again is not None and isinstance(request, FastRequest) and not context.is_call:
+            self._cache(rejects_again, response, context, request)
 
     def _send_later(self, context: RequestContext, response: Response, delay_s: float) -> None:
         self._overload.rejection_delay.delayed_count += 1
@@ -110,13 +124,13 @@ class RejectionSender:
         context.send(response)
 
     def _cache(
-        self, rejection: OverloadRejection, response: Response, context: RequestContext, request: FastRequest
+        self, rejects_again: Callable[[float], bool], response: Response, context: RequestContext, request: FastRequest
     ) -> None:
-        """Keep a serialized 503 response for the next requests that have the same method and headers.
+        """Keep a serialized rejection for the next requests that have the same method and headers.
 
         Rejections are most frequent when the node has the least CPU time to spare, so they must be cheap.
         """
-        if rejection.admission is None or self._dispatcher.draining or self._is_every_request_logged:
+        if self._dispatcher.draining or self._is_every_request_logged:
             return
         if REQUEST_ID in request.headers:
             return
@@ -124,4 +138,4 @@ class RejectionSender:
             return  # Other routes and other idempotency keys share the parse cache, and must not get this response.
         parts = response.serialize(request).split(context.request_id.encode())
         until_s = context.started_s + CACHED_REJECTION_S
-        request.parse_cache[request.method] = CachedRejection(rejection.admission, parts, until_s)
+        request.parse_cache[request.method] = CachedRejection(response.status, rejects_again, parts, until_s)
