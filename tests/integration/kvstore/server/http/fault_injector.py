@@ -84,7 +84,9 @@ class FaultInjector:
         else:
             self._deliver(on_outcome, injected)
 
-    def begin_writes(self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcome) -> None:
+    def begin_writes(
+        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcome, token_name: str | None
+    ) -> None:
         forwarded = []
 
         def on_real_outcomes(outcomes: WriteOutcomes) -> None:
@@ -97,7 +99,7 @@ class FaultInjector:
             else:
                 self._deliver(on_outcomes, [(index, injected)])
         if forwarded:
-            self.real.begin_writes([requests[index] for index in forwarded], timeout_s, on_real_outcomes)
+            self.real.begin_writes([requests[index] for index in forwarded], timeout_s, on_real_outcomes, token_name)
 
     def _record(self, *call: Any) -> Any:
         """Record a call, and return the outcome to inject for it, or None."""
