@@ -63,8 +63,6 @@ ADMIN = Requirement(Scope.EVERYTHING, (Permission.ADMIN,))
 PER_OPERATION = Requirement(Scope.EACH)
 PER_BATCH_OPERATION = Requirement(Scope.EACH, allows_offline=True)
 ANY_TOKEN = Requirement(Scope.NOTHING, allows_offline=True)
-DISCOVERY = Requirement(Scope.NOTHING, allows_offline=True, is_rate_limited=False)
-"""For the routes from which clients learn the members. A client at its rate limit must still be able to fail over."""
 HEALTH = Requirement(Scope.HEALTH, allows_offline=True)
 METRICS = Requirement(Scope.METRICS, allows_offline=True)
 PUBLIC = Requirement(Scope.ANYBODY)
@@ -227,13 +225,17 @@ def _cluster_routes(service: HttpService) -> RouteGroup:
     def get(serve: Handler, requires: Requirement = ANY_TOKEN, parser: str = "none") -> RoutesByMethod:
         return _get_and_head(Route(serve, requires, NODE, parsers[parser], check_headers=_accepts_json))
 
+    def discovery(serve: Handler) -> RoutesByMethod:
+        """Return a route from which clients learn the members. A client at its rate limit must be able to fail over."""
+        return _get_and_head(Route(serve, ANY_TOKEN, NODE, parsers["none"], None, _accepts_json, is_rate_limited=False))
+
     def admin(serve: Handler) -> Route:
         return Route(serve, ADMIN, NODE, parsers["none"], check_headers=_optional_body)
 
     return {
         "/v1/repair": {"POST": Route(status.repair, ADMIN, NODE, parsers["repair"], check_headers=_accepts_json)},
-        paths.CLUSTER: get(status.overview, DISCOVERY),
-        f"{paths.CLUSTER}/homes": get(status.preference_lists, DISCOVERY),
+        paths.CLUSTER: discovery(status.overview),
+        f"{paths.CLUSTER}/homes": discovery(status.preference_lists),
         f"{paths.CLUSTER}/partitions": get(status.placement, READ_KEY, "placement"),
         **{
             f"{paths.CLUSTER}/{name}": {"POST": admin(partial(membership.stage, kind))}

@@ -99,11 +99,11 @@ class HttpServer:
             config.requests_in_flight_max, connections, bodies, lag, lambda: self._listener.opened
         )
         audit = AuditLog(config.audit_log) if config.audit_log else None
-        access = None
+        access = rates = None
         if config.root_token_file is not None:
             keyring = Keyring(config.root_token_file, backend.token_store, wall_ms)
             rates = RateLimiter(keyring, lambda: self._listener.opened)
-            access = AccessControl(config, keyring, rates, view, wall_ms)
+            access = AccessControl(config, keyring, view, wall_ms)
         self.service: HttpService = HttpService(
             backend=backend,
             locks=locks,
@@ -116,6 +116,7 @@ class HttpServer:
             wall_ms=wall_ms,
             scheme="https" if config.tls_cert else "http",
             access=access,
+            rates=rates,
             audit=audit,
             tasks=self._tasks,
             budget=ValueBudget(backend, view, config.value_bytes_max, wall_ms),

@@ -78,7 +78,8 @@ def register_security_metrics(service: HttpService) -> None:
         return {} if access is None else {(reason,): count for reason, count in access.failures.items()}
 
     def by_token(count: Callable[[TokenUsage], int]) -> _ValuesByLabel:
-        return {} if access is None else {(name,): count(usage) for name, usage in access.rates.usage_by_name().items()}
+        used = {} if service.rates is None else service.rates.usage_by_name()
+        return {(name,): count(usage) for name, usage in used.items()}
 
     metrics.counter(
         "kvstore_token_requests",

@@ -26,8 +26,6 @@ from kvstore.server.auth.tokens import SECRET
 from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.access.identification import identity_header
-from kvstore.server.http.admission.overload import VITAL
-from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, KV_FENCE, fence_from_headers
 from kvstore.server.http.parsing.parameters import QueryParams, QueryParser
 from kvstore.server.http.request_types import AnyRequest
@@ -102,8 +100,6 @@ class Requirement(NamedTuple):
     """Whether a node that cannot read the token table accepts offline tokens. If the route has a consistency level,
     this applies only to weak and eventual requests.
     """
-    is_rate_limited: bool = True
-    """Whether the route counts against the token's rate limit. A route of the kind VITAL never does."""
 
     @property
     def permission(self) -> Permission | None:
@@ -179,11 +175,8 @@ class InvalidToken(Problem):
 class AccessControl:
     """Authenticates and authorizes requests. A node has an instance only if authentication is turned on."""
 
-    def __init__(
-        self, config: NodeConfig, keyring: Keyring, rates: RateLimiter, view: ClusterView, wall_ms: Callable[[], int]
-    ) -> None:
+    def __init__(self, config: NodeConfig, keyring: Keyring, view: ClusterView, wall_ms: Callable[[], int]) -> None:
         self.keyring = keyring
-        self.rates = rates
         self._view = view
         self._wall_ms = wall_ms
         settings = {Scope.HEALTH: config.health_access, Scope.METRICS: config.metrics_access}
@@ -192,7 +185,7 @@ class AccessControl:
         """The number of rejected requests for each `reason` label of the metric kvstore_auth_failures."""
 
     def check(self, context: AuthContext, route: ProtectedRoute, rest_of_path: str) -> None:
-        """Set `context.caller`, and check that the caller is within its rate limit and may use the route.
+        """Set `context.caller`, and check that the caller may use the route.
 
         Raises KvstoreError if the request is rejected, or TokenRefreshNeeded if the check must be repeated later.
         """
@@ -207,14 +200,11 @@ class AccessControl:
             )
             if is_cache_valid and rest_of_path.startswith(prefixes):
                 context.caller = caller
-                self.rates.admit(caller, context.started_s)
                 return
-        scope, permissions, _, is_rate_limited = route.requires
+        scope, permissions, _ = route.requires
         if scope in self._open_scopes:
             return
         context.caller = self.authenticate(context, route)
-        if is_rate_limited and route.kind != VITAL:
-            self.rates.admit(context.caller, context.started_s)
         if not permissions and scope not in _SCOPES_WITHOUT_PERMISSIONS:
             raise self._undeclared_permissions()
         for permission in permissions:

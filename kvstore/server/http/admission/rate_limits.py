@@ -112,5 +112,6 @@ class RateLimiter:
     def _start_counting(self, caller: Caller) -> TokenUsage:
         usage = TokenUsage(caller.rate_per_s, RejectionDelay(self._connections_opened))
         existing = self._keyring.rates_by_name()
-        self._usage = {name: kept for name, kept in self._usage.items() if name in existing} | {caller.name: usage}
+        self._usage = {name: kept for name, kept in self._usage.items() if name in existing}
+        self._usage[caller.name] = usage
         return usage

@@ -180,9 +180,9 @@ async def whoami(context: RequestContext) -> Response:
 
 async def stats(context: RequestContext) -> Response:
     """Handle GET /v1/stats/tokens: respond with this node's count of requests and rejections for each token."""
-    access = context.service.access
-    rates = {} if access is None else access.keyring.rates_by_name()
-    used = {} if access is None else access.rates.usage_by_name()
+    service = context.service
+    rates = {} if service.access is None else service.access.keyring.rates_by_name()
+    used = {} if service.rates is None else service.rates.usage_by_name()
     rows = [
         {
             "name": name,
@@ -192,7 +192,7 @@ async def stats(context: RequestContext) -> Response:
         }
         for name in sorted(rates)
     ]
-    return json_response({"node": context.service.view.node_name, "tokens": rows})
+    return json_response({"node": service.view.node_name, "tokens": rows})
 
 
 def _beyond_own_limits(caller: Caller, offline_ms: int | None, rate_per_s: int | None) -> str:

@@ -78,6 +78,8 @@ class Route:
 
     An earlier attempt may have succeeded.
     """
+    is_rate_limited: bool = True
+    """Whether a request counts against its token's rate limit. A request of the kind VITAL never does."""
 
 
 class RequestOwner(Protocol):
@@ -218,8 +220,8 @@ class RequestContext:
 
     def count_operations(self, operations: int) -> None:
         """Count the request as this many against its token's rate limit. Call this before any work: it may raise."""
-        if (access := self.service.access) is not None:
-            access.rates.admit_operations(self.caller, operations, self._dispatcher.clock())
+        if (rates := self.service.rates) is not None:
+            rates.admit_operations(self.caller, operations, self._dispatcher.clock())
 
     def upgrade_to_strong(self) -> None:
         """Run the request at the strong level. Raises Problem if its token was accepted only as an offline token."""

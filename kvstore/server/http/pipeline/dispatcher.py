@@ -78,6 +78,7 @@ class Dispatcher:
         self._overload = service.overload
         self.bodies = service.bodies
         self._access = service.access
+        self._rates = service.rates
         self._audit = service.audit
         self.anonymous_caller = AUTH_DISABLED if service.access is None else UNAUTHENTICATED
         """The identity of a request until its access token is checked. It has all permissions if authentication is off.
@@ -102,7 +103,7 @@ class Dispatcher:
 
         1. The HTTP version, framing, Host and Origin are acceptable.
         2. A route exists for the path and the method.
-        3. The caller is within its rate limit, and has the permission that the route requires.
+        3. The caller has the permission that the route requires, and is within its rate limit.
         4. No restore is unfinished, if the route reads or writes data.
         5. Admission control has capacity for this kind of request.
         6. The headers, the key or name, and the query parameters are valid.
@@ -119,6 +120,8 @@ class Dispatcher:
         context.query = query
         if self._access is not None:
             self._access.check(context, route, name)
+            if self._rates is not None and route.is_rate_limited and route.kind != VITAL:
+                self._rates.admit(context.caller, context.started_s)
         if self._view.is_restore_unfinished and route.kind not in (NODE, VITAL):
             raise Problem("restore-unfinished", f"Restore unfinished: {UNFINISHED}. Nothing was done.")
         admission = self._overload.admit(route.kind, self.in_flight, context.started_s)

@@ -97,7 +97,8 @@ class RejectionSender:
         else:
             response = rejection.response(request.method, receipt, context.request_id)
         delay_s = self._overload.rejection_delay.on_rejection(context.started_s)
-        rejects_again = rejection.admission and partial(self._overload.rejects_again, rejection.admission)
+        admission = rejection.admission
+        rejects_again = None if admission is None else partial(self._overload.rejects_again, admission)
         self._send_retry_later(context, response, delay_s, rejects_again)
 
     def _send_retry_later(

@@ -12,6 +12,7 @@ from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.backend.request_backend import NodeBackend
 from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.admission.overload import OverloadController
+from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParser
@@ -36,6 +37,8 @@ class HttpService:
     """The URL scheme that this node serves: "http" or "https"."""
     access: AccessControl | None
     """The node's access control, or None if authentication is off."""
+    rates: RateLimiter | None
+    """The counters and rate limits of the access tokens, or None if authentication is off."""
     audit: AuditLog | None
     tasks: Tasks
     budget: ValueBudget

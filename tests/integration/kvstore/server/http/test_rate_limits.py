@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
@@ -98,17 +99,16 @@ async def test_prefix_delete_removes_the_keys_of_one_second_and_says_where_to_co
 async def test_each_shared_call_counts_but_leases_and_discovery_are_never_rejected(node: HttpNode) -> None:
     token = await create_token(node, *ALL, rate="4/s")
     set_clock(node, time.monotonic())
-    lock, election = [
-        {"KV-Lock-Token": (await call(node, token, "POST", path, {"owner": "me", "ttl": "60s"})).json["token"]}
-        for path in ("/v1/locks/l", "/v1/elections/e")
-    ]
-    calls = [["GET", "/v1/kv/k"]] * 4 + [["PUT", "/v1/locks/l", lock | {"Content-Type": "application/json"}, "e30="]]
+    lock = (await call(node, token, "POST", "/v1/locks/l", {"owner": "me", "ttl": "60s"})).json["token"]
+    term = (await call(node, token, "POST", "/v1/elections/e", {"candidate": "me", "ttl": "60s"})).json["token"]
+    renewal = b64encode(json.dumps({"token": lock}).encode()).decode()
+    calls = [["GET", "/v1/kv/k"]] * 4 + [["PUT", "/v1/locks/l", {"Content-Type": "application/json"}, renewal]]
     async with node.session.post(f"http://127.0.0.1:{node.port}/v1/calls", json=calls, headers=bearer(token)) as shared:
         lines = sorted(map(json.loads, (await shared.read()).splitlines()))
     assert [line[1] for line in lines] == [404, 404, 429, 429, 200]
-    assert (await call(node, token, "PUT", "/v1/elections/e", {}, **election)).status == 200
-    assert (await call(node, token, "DELETE", "/v1/elections/e", **election)).status == 200
-    assert (await call(node, token, "DELETE", "/v1/locks/l", **lock)).status == 200
+    assert (await call(node, token, "PUT", "/v1/elections/e", {"token": term})).status == 200
+    assert (await call(node, token, "DELETE", "/v1/elections/e", **{"KV-Lock-Token": term})).status == 200
+    assert (await call(node, token, "DELETE", "/v1/locks/l", **{"KV-Lock-Token": lock})).status == 200
     assert [(await call(node, token, "GET", path)).status for path in ("/v1/cluster", "/v1/whoami")] == [200, 429]
 
 
