@@ -72,20 +72,20 @@ class FaultInjector:
     def begin_read(self, request: ReadRequest, on_outcome: OnOutcome) -> None:
         self._begin("begin_read", request, on_outcome)
 
-    def begin_write(self, request: WriteRequest, on_outcome: OnOutcome) -> None:
-        self._begin("begin_write", request, on_outcome)
+    def begin_write(self, request: WriteRequest, on_outcome: OnOutcome, author: str | None = None) -> None:
+        self._begin("begin_write", request, on_outcome, author)
 
-    def _begin(self, name: str, request: ReadRequest | WriteRequest, on_outcome: OnOutcome) -> None:
+    def _begin(self, name: str, request: ReadRequest | WriteRequest, on_outcome: OnOutcome, *more: Any) -> None:
         injected = self._record(name, request)
         if isinstance(injected, Exception):
             raise injected
         if injected is None:
-            getattr(self.real, name)(request, partial(self._deliver, on_outcome))
+            getattr(self.real, name)(request, partial(self._deliver, on_outcome), *more)
         else:
             self._deliver(on_outcome, injected)
 
     def begin_writes(
-        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcome, token_name: str | None
+        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcome, author: str | None = None
     ) -> None:
         forwarded = []
 
@@ -99,7 +99,7 @@ class FaultInjector:
             else:
                 self._deliver(on_outcomes, [(index, injected)])
         if forwarded:
-            self.real.begin_writes([requests[index] for index in forwarded], timeout_s, on_real_outcomes, token_name)
+            self.real.begin_writes([requests[index] for index in forwarded], timeout_s, on_real_outcomes, author)
 
     def _record(self, *call: Any) -> Any:
         """Record a call, and return the outcome to inject for it, or None."""
