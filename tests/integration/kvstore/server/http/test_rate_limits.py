@@ -133,11 +133,10 @@ async def test_rate_is_refused_while_a_member_has_an_older_release(node: HttpNod
 async def test_rejected_retry_of_a_write_with_an_unknown_outcome_stays_unknown(node: HttpNode) -> None:
     token = await create_token(node, *ALL, rate="1/s")
     set_clock(node, time.monotonic())
-    async with kvstore.connect(f"http://127.0.0.1:{node.port}", token=token, timeout=0.3) as client:
-        node.pause_commits()
-        with pytest.raises(kvstore.OutcomeUnknown) as lost:
+    async with kvstore.connect(f"http://127.0.0.1:{node.port}", token=token, timeout=1) as client:
+        node.backend.next_outcome = RuntimeError("the first attempt ends with status 500")
+        with pytest.raises(kvstore.OutcomeUnknown, match="429") as lost:
             await client.put("k", "v")
-        node.resume()
         key = lost.value.fields["idempotency_key"]
         with pytest.raises(kvstore.OutcomeUnknown, match="429"):
             await client.put("k", "v", idempotency_key=key)
