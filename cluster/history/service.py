@@ -68,11 +68,11 @@ class HistoryService:
         self._now_ms = services.context.ballots.now_ms
 
     async def entries(
-        self, key: bytes, below: int, version: int, limit: int, timeout_s: float
+        self, key: bytes, below: int, version: int | None, limit: int, timeout_s: float
     ) -> tuple[list[Entry], int] | None:
         """Return a page of entries with their values, and the `below` of the next page or 0.
 
-        `below` and `version` select entries unless they are 0. Return None if the key has no policy and no history.
+        A `below` of 0 starts at the newest entry. Return None if the key has no policy and no history.
         """
         current = await self._read(key, timeout_s)  # A history that is read later is at least as new.
         record = await self._read(history_key(key), timeout_s)
@@ -84,7 +84,7 @@ class HistoryService:
         page: list[Entry] = []
         size = 0
         for entry in history.trimmed(policy, self._now_ms()).entries:
-            if (below and entry.version >= below) or version not in (0, entry.version):
+            if (below and entry.version >= below) or version not in (None, entry.version):
                 continue
             if len(page) >= limit or size >= PAGE_BYTES:
                 return page, page[-1].version

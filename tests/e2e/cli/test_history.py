@@ -181,6 +181,12 @@ def test_prefix_rollback_retries_a_batch_without_writing_twice(cluster3: Cluster
 
 
 @pytest.mark.extended
+def test_rollback_to_version_zero_is_not_found(cli: Cli) -> None:
+    assert cli("policy", "set", "zero/", "--keep-versions", "2").code == cli("put", "zero/k", "v").code == 0
+    assert cli("rollback", "zero/k", "0" * 16).code == 3
+
+
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_one_command_undoes_the_deletion_of_10000_keys_while_a_node_fails(tmp_path: Path) -> None:
     (tmp_path / "root.token").write_text(ROOT_TOKEN)

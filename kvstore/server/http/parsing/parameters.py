@@ -95,7 +95,7 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     newer_than: int = 0
     """A read responds 304 unless the key's version is newer than this version. 0 means no such condition."""
     before: int = 0
-    version: int = 0
+    version: int | None = None
     at_ms: int = 0
     keep_ttl: bool = False
     idempotency: str = ""

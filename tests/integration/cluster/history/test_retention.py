@@ -69,5 +69,5 @@ async def test_write_that_is_abandoned_before_its_commit_leaves_no_entry() -> No
     await until(lambda: held)
     writing.cancel()
     del cluster.nodes[0].coordinator.submit
-    entries, _ = await cluster.nodes[1].history.entries(KEY, 0, 0, 10, 5.0)
+    entries, _ = await cluster.nodes[1].history.entries(KEY, 0, None, 10, 5.0)
     assert [entry.value[:1] for entry in entries] == await stored(cluster) == [b"a"]
