@@ -15,7 +15,6 @@ from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import (
     AppendAction,
     AtomicOperation,
-    InvalidValue,
     OperationFailed,
     OperationResult,
     SetAction,
@@ -124,27 +123,26 @@ class PolicyEnforcer:
             return ReplicasUnavailable(request.needed, 0, ())
         table = self._policies.table
         policies = {key: table.policy_of(key) for key, operation in request.operations if operation.writes}
-        operations = list(request.operations)
-        for index, (key, operation) in enumerate(operations):
-            if operation.writes and (limit := policies[key].value_bytes_max):
-                action = operation.action
-                if isinstance(action, SetAction) and len(action.value or b"") > limit:
-                    return PolicyViolation(key, limit)
-                if isinstance(action, AppendAction) and limit < action.bytes_max:
-                    operations[index] = key, replace(operation, action=replace(action, bytes_max=limit))
+        operations = [(key, self.limit_append(key, operation)) for key, operation in request.operations]
+        for key, operation in operations:
+            action = operation.action
+            if isinstance(action, SetAction) and 0 < policies[key].value_bytes_max < len(action.value or b""):
+                return PolicyViolation(key, policies[key].value_bytes_max)
         history = {key: policy for key, policy in policies.items() if policy.keep_versions}
         limited = replace(request, operations=operations, history=history, author=author)
         key, operation = operations[0]
         if operation.request_id is not None and (history or self._is_in_transition(key, operation.request_id)):
-            outcome = await self._transact_once(limited, operation.request_id)
-        else:
-            outcome = await self._transact(limited)
-        match outcome:
-            case TxnCompleted(OperationFailed(index, InvalidValue("too-large"))) if (
-                operations[index] != request.operations[index]
-            ):
-                return PolicyViolation(operations[index][0], policies[operations[index][0]].value_bytes_max)
-        return outcome
+            return await self._transact_once(limited, operation.request_id)
+        return await self._transact(limited)
+
+    def limit_append(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
+        """Return an append with the size limit of its key's policy, and any other operation unchanged."""
+        action = operation.action
+        if isinstance(action, AppendAction):
+            limit = self._policies.table.policy_of(key).value_bytes_max
+            if 0 < limit < action.bytes_max:
+                return replace(operation, action=replace(action, bytes_max=limit))
+        return operation
 
     async def _transact_once(self, request: TransactionRequest, request_id: RequestId) -> TransactionOutcome:
         """Run a single write as a transaction, whose record recognises retries in place of the key's request log."""

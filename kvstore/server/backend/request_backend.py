@@ -66,6 +66,7 @@ class NodeBackend:
         self._tasks = tasks
         self._policies = cluster.policies
         self._enforcer = PolicyEnforcer(cluster.services, cluster.policies, cluster.coordinator, cluster.transact)
+        self.limit_append = self._enforcer.limit_append
 
     @property
     def admin(self) -> MembershipAdmin:

@@ -247,7 +247,8 @@ def results_of(
     context.idempotency.has_record = True
     if isinstance(outcome := completed.result, OperationFailed):
         reason, verb = outcome.reason, outcome_verb(edit for _, edit in edits)
-        problem = Problem.from_error(operation_error(edits[outcome.index][1], reason, verb))
+        failed = context.service.backend.limit_append(*edits[outcome.index])
+        problem = Problem.from_error(operation_error(failed, reason, verb))
         problem.receipt_header = _receipt(context, completed.replicas)
         problem.headers = REPLAYED * completed.is_replay
         problem.fields = {**problem.fields, **locations[outcome.index]}
