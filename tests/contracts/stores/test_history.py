@@ -132,11 +132,11 @@ async def test_rollback_writes_an_old_version_even_from_a_weak_client(db, addres
         assert await weak.erase_history(prefix) == 4
 
 
-def test_weak_write_to_a_key_with_history_is_refused(db, prefix, idempotency_key):
+def test_weak_write_to_a_key_with_history_is_refused(db, prefix):
     key, plain = f"{prefix}kept/a", f"{prefix}plain"
     db.set_policy(f"{prefix}kept/", keep_versions=20)
     for write in (
-        lambda: db.put(key, "weak", consistency="weak", idempotency_key=idempotency_key),
+        lambda: db.put(key, "weak", consistency="weak"),
         lambda: db.delete(key, consistency="eventual"),
         lambda: db.put_many({key: "weak"}, consistency="weak"),
         lambda: db.delete_prefix(prefix, consistency="weak"),
@@ -145,8 +145,6 @@ def test_weak_write_to_a_key_with_history_is_refused(db, prefix, idempotency_key
             write()
     refused, written = db.batch([Put(key, "weak"), Put(plain, "weak")], consistency="weak")
     assert (refused.code, written.key, texts(db, key)) == ("bad-parameter", plain, [])
-    db.put(key, "weak", idempotency_key=idempotency_key)
-    assert texts(db, key) == ["weak"]
 
 
 def test_size_limit_and_history_each_come_from_the_longest_prefix_that_sets_them(db, prefix):
@@ -170,6 +168,16 @@ def test_size_limit_and_history_each_come_from_the_longest_prefix_that_sets_them
     assert list(map(type, db.batch([Put(key, "12345"), Put(prefix, "12345")]))) == [kvstore.TooLarge, kvstore.Written]
     assert (texts(db, key), texts(db, prefix)) == (["1234"], ["12345"])
     assert db.touch(f"{key}old", 600)
+
+
+def test_idempotency_key_of_a_refused_put_can_be_used_once_the_policy_allows_the_put(db, prefix, idempotency_key):
+    db.set_policy(prefix, value_bytes_max=4)
+    with pytest.raises(kvstore.TooLarge):
+        db.put(prefix, "12345", idempotency_key=idempotency_key)
+    db.remove_policy(prefix)
+    written = db.put(prefix, "12345", idempotency_key=idempotency_key)
+    db.set_policy(prefix, value_bytes_max=4)
+    assert db.put(prefix, "12345", idempotency_key=idempotency_key).version == written.version
 
 
 def test_plan_lists_the_keys_that_differ_from_an_earlier_time(db, prefix):
@@ -213,6 +221,15 @@ def test_history_of_large_values_is_read_in_pages(db, prefix):
     for value in stored:
         db.put(prefix, value)
     assert [entry.value for entry in db.history(prefix)] == stored[::-1]
+
+
+def test_store_without_policies_gives_the_reason(db, key):
+    if hasattr(db._async._store, "history_store"):
+        pytest.skip("The store has policies.")
+    for call in (lambda: texts(db, key), lambda: db.set_policy(key, keep_versions=2), lambda: db.erase_history(key)):
+        with pytest.raises(kvstore.Unsupported, match="each client writes directly") as caught:
+            call()
+        assert caught.value.feature == "history"
 
 
 def test_invalid_arguments_are_rejected(db, prefix):

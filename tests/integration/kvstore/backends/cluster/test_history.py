@@ -1,0 +1,37 @@
+"""Tests how the calls for history and policies treat older nodes and lost responses."""
+
+from __future__ import annotations
+
+import pytest
+
+import kvstore
+from kvstore.api.paths import UNKNOWN_PATH_DETAIL
+from tests.support.scripted_node import Disconnect, Respond, ScriptedNode, case_id, problem, serve_nodes
+
+UNKNOWN_PATH = problem(404, "not-found", detail=UNKNOWN_PATH_DETAIL)
+
+
+@pytest.mark.parametrize("response", [UNKNOWN_PATH, problem(503, "not-yet-supported")], ids=case_id)
+async def test_older_release_makes_the_calls_unsupported_at_once(response: Respond) -> None:
+    node = ScriptedNode(response)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        for call in (client.set_policy("a", keep_versions=2), client.erase_history("a"), anext(client.history("a"))):
+            with pytest.raises(kvstore.Unsupported, match="older release"):
+                await call
+    assert len(node.requests) == 3
+
+
+async def test_node_without_the_route_is_skipped() -> None:
+    older, newer = ScriptedNode(UNKNOWN_PATH), ScriptedNode(Respond(200, {"erased": 2}))
+    async with serve_nodes(older, newer) as urls, kvstore.connect(urls, routing=False) as client:
+        assert await client.erase_history("a") == 2
+    assert (len(older.requests), len(newer.requests)) == (1, 1)
+
+
+async def test_change_is_not_sent_again_after_a_lost_response() -> None:
+    node = ScriptedNode(Disconnect())
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        for call in (client.set_policy("a", keep_versions=2), client.remove_policy("a"), client.erase_history("a")):
+            with pytest.raises(kvstore.OutcomeUnknown):
+                await call
+    assert len(node.requests) == 3
