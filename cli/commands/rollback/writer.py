@@ -12,7 +12,7 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.methods.batches import BYTES_PER_BATCH
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.errors import KvstoreError, OutcomeUnknown, Unavailable, VersionMismatch
+from kvstore.errors import KvstoreError, NotAllowed, OutcomeUnknown, Unavailable, VersionMismatch
 from kvstore.values import Delete, Put, RollbackStep
 
 KEYS_PER_BATCH = 100
@@ -35,7 +35,7 @@ class Writer:
         """The error message for the first rejected key."""
 
     async def apply(self, client: AsyncClient, steps: Iterable[RollbackStep], progress: ProgressDisplay) -> None:
-        """Apply the steps. Raises KvstoreError if no write succeeds within the time limit."""
+        """Apply the steps. Raises KvstoreError if a permission is missing, or no write succeeds in time."""
         for batch in _in_batches(steps):
             self.unknown += [step.key for step in batch if step.action == "unknown"]
             pending = [step for step in batch if step.action != "unknown"]
@@ -58,6 +58,8 @@ class Writer:
             return [(step, error) for step in steps]
         failed: list[tuple[RollbackStep, KvstoreError]] = []
         for step, result in zip(steps, results, strict=True):
+            if isinstance(result, NotAllowed):
+                raise result
             if isinstance(result, Unavailable | OutcomeUnknown):
                 failed.append((step, result))
             elif isinstance(result, VersionMismatch) and not await _is_applied(client, step):

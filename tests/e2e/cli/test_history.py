@@ -203,6 +203,8 @@ def test_one_command_undoes_the_deletion_of_10000_keys_while_a_node_fails(tmp_pa
         assert root("policy", "set", "c/", "--keep-versions", "20").code == 0
         time = checkpoint()
         assert anna("delete", "--prefix", "c/", "--timeout", "60s").json()["deleted"] == len(old)
+        reader = root("token", "create", "reader", "--allow", "read:c/").out.decode().strip()
+        assert anna("rollback", "--prefix", "c/0000", "--to", time, "--yes", KVSTORE_TOKEN=reader).code == 7
 
         with anna.started("rollback", "--prefix", "c/", "--to", time, "--yes") as rollback:
             wait_for_stderr(rollback, b" of 10,000 keys")
