@@ -183,7 +183,10 @@ class VersionLost(QuorumUnavailable):
 
 
 class Overloaded(Unavailable):
-    """The node rejected the request because it is overloaded. Retry later, or reduce the load."""
+    """The node rejected the request because it is overloaded. Retry later, or reduce the load.
+
+    The code is `rate-limited` if the request exceeded the rate limit of its access token.
+    """
 
     code = "overloaded"
 

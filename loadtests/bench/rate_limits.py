@@ -76,6 +76,7 @@ def main(rate: int) -> None:
             other = _workload(cluster.urls["n1"], root, "other", None)
             for workload in (limited, other):
                 pool.submit(_fill, node, workload).result()
+            _send(node, other, OTHER_PER_S, WARM_UP_S)
             for case, factor in [*CASES.items()] * ROUNDS:
                 flood = pool.submit(_send, node, limited, factor and factor * rate, WARM_UP_S + MEASURED_S + 0.2)
                 _send(node, other, OTHER_PER_S, WARM_UP_S)
@@ -88,6 +89,8 @@ def main(rate: int) -> None:
         rejected = statistics.mean(len(stats.rejected) / stats.seconds for _, stats in runs)
         figures = f"{served:,.0f} | {rejected:,.0f} | {p99_ms[case]:.1f} ms | {p99_ms[case] / p99_ms[BASELINE]:.2f}"
         print(f"| {case} | {figures} | {sum(stats.failed for stats, _ in runs)} |")
+    if any(stats.failed for runs in results.values() for stats, _ in runs):
+        sys.exit("Requests of the other token failed. If they did in the baseline too, the machine is too busy.")
     if max(p99_ms.values()) > RATIO_MAX * p99_ms[BASELINE]:
         sys.exit(f"The p99 latency rose by more than a factor of {RATIO_MAX:g}.")
 

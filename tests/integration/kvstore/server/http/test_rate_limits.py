@@ -14,6 +14,7 @@ import pytest
 import kvstore
 from kvstore.backends.cluster import nodes
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
+from kvstore.server.http.admission.rejection_delay import TRIAL_DELAY_S
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse, StartNode
 from tests.integration.kvstore.server.http.probes import metric, wait_until
 from tests.integration.kvstore.server.http.raw_http import send
@@ -68,6 +69,22 @@ async def test_requests_beyond_the_rate_are_rejected_and_counted_for_their_token
     assert metric(node, 'kvstore_token_rejections_total{token="job"}') == 6
     await call(node, ROOT, "DELETE", "/v1/tokens/job")
     assert b'token="job"' not in node.metrics.exposition()
+
+
+@pytest.mark.extended
+async def test_rejections_are_delayed_for_a_client_that_retries_without_a_pause(node: HttpNode) -> None:
+    token = await create_token(node, *ALL, name="job", rate="1/s")
+    raw = f"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n".encode()
+    stream = await asyncio.open_connection("127.0.0.1", node.port)
+    began_s = time.monotonic()
+    for number in range(1_500):
+        set_clock(node, began_s + number / 1_000)
+        sent_s = time.monotonic()
+        status = (await send(stream, raw)).status
+        if (took_s := time.monotonic() - sent_s) > TRIAL_DELAY_S / 2 and status == 429:
+            break
+    stream[1].close()
+    assert took_s > TRIAL_DELAY_S / 2
 
 
 @pytest.mark.parametrize("path", ["/v1/batch", "/v1/txn"])
