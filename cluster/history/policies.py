@@ -24,6 +24,7 @@ SAVED_POLICIES = "policies"
 REFRESH_INTERVAL_S = 10.0
 """How often a node reads the table, which completes a change that was interrupted."""
 RETRY_S = 0.25
+FIRST_RETRY_S = 0.02
 READ_TIMEOUT_S = 2.0
 
 
@@ -69,7 +70,7 @@ class Policies:
     async def run(self) -> None:
         while True:
             is_read = await self.refresh()
-            await asyncio.sleep(REFRESH_INTERVAL_S if is_read else RETRY_S)
+            await asyncio.sleep(REFRESH_INTERVAL_S if is_read else RETRY_S if self.is_loaded else FIRST_RETRY_S)
 
     async def handle(self, request: AdoptPolicies, respond: Respond, token: int) -> None:
         if await self.refresh():

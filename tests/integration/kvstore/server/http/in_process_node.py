@@ -147,7 +147,7 @@ class HttpNode:
 
     def can_write_to(self, member_count: int) -> bool:
         """Return True if this node considers the first `member_count` members, including itself, fit for writes."""
-        return all(map(self.cluster.peer_health.is_writable, range(member_count)))
+        return self.cluster.policies.is_loaded and all(map(self.cluster.peer_health.is_writable, range(member_count)))
 
     async def lock_waiters(self, name: str) -> int:
         """Return the number of clients in the queue of a lock."""

@@ -61,11 +61,11 @@ def required_permission(method: str, path: str) -> str | None:
         return "read:app" if method in ("GET", "HEAD") else "write:app"
     if path in ("/v1/cluster/homes", "/v1/stats/history"):
         return None
-    if path.startswith("/v1/replicas"):
+    if path.startswith("/v1/replicas") or (path.startswith("/v1/history") and method != "DELETE"):
         return "read:app"
     if path.startswith(("/v1/locks", "/v1/votes", "/v1/elections")):
         return "lock:app"
-    return "admin:app" if path.startswith("/v1/tokens") else "admin:"
+    return "admin:app" if path.startswith(("/v1/tokens", "/v1/policies", "/v1/history")) else "admin:"
 
 
 async def test_every_route_requires_its_documented_permission(
@@ -74,6 +74,7 @@ async def test_every_route_requires_its_documented_permission(
     monkeypatch.setattr(failed_attempts, "UNDELAYED_FAILURES", 1_000)
     queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch", "/v1/replicas"), "?prefix=app/")
     queries |= dict.fromkeys(("/v1/cluster/partitions", "/v1/replicas/values"), "?key=app/x")
+    queries["/v1/history"] = "?prefix=app/&at=2030-01-01T00:00:00Z"
     neighbour = await create_token(
         secured_node, *(f"{permission}:{prefix}" for permission in PERMISSIONS for prefix in ("ap", "apple", "app/x/y"))
     )
@@ -96,6 +97,7 @@ async def test_every_route_requires_its_documented_permission(
             assert (await secured_node.request(method, pattern)).status == 200
             continue
         path = pattern.replace("%zz", "app/x") + queries.get(pattern, "")
+        path += "?prefix=app/" if pattern == "/v1/policies" and method in ("PUT", "DELETE") else ""
         grant = required_permission(method, pattern)
         rejected = {"": 401, "not-a-token": 401, new_secret(): 401}
         if grant is not None:

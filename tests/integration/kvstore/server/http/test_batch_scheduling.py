@@ -56,7 +56,9 @@ def intercept_writes(
 ) -> None:
     """Pass each strong write of a batch to `begin`, instead of passing all of them to the backend in one call."""
 
-    def begin_writes(requests: list[WriteRequest], timeout_s: float, on_outcomes: Callable[[Any], None]) -> None:
+    def begin_writes(
+        requests: list[WriteRequest], timeout_s: float, on_outcomes: Callable[[Any], None], _: object
+    ) -> None:
         for index, request in enumerate(requests):
             begin(request, lambda outcome, index=index: on_outcomes([(index, outcome)]))
 

@@ -206,7 +206,7 @@ async def test_two_step_conditional_write_does_not_overwrite_a_concurrent_write(
     await node.store(b"k", b"1")
     begin = node.backend.begin_write
 
-    def begin_after_another_write(request: WriteRequest, on_outcome: OnOutcome) -> None:
+    def begin_after_another_write(request: WriteRequest, on_outcome: OnOutcome, _: object) -> None:
         if node.backend.requests:  # This is the second step.
             other = replace(request, value=b"2", condition=ALWAYS)
             node.backend.real.begin_write(other, lambda _: begin(request, on_outcome))
