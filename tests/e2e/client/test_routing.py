@@ -298,10 +298,12 @@ async def _tcp_proxies(urls: list[str]) -> AsyncIterator[list[str]]:
 def test_import_and_export_use_routing_unless_it_is_disabled(
     cluster3: ClusterHarness, tmp_path: Path, flags: list[str], is_routed: bool
 ) -> None:
+    """The first writes do not wait for the routing table, so they must be a small part of all writes."""
+    files = 5 * WRITES
     source = tmp_path / "source"
     target = tmp_path / "target"
     source.mkdir()
-    for number in range(WRITES):
+    for number in range(files):
         (source / f"{number}").write_text(f"{number}")
     before = forwarded_writes(cluster3)
     prefix = f"import{len(flags)}/"
@@ -312,6 +314,6 @@ def test_import_and_export_use_routing_unless_it_is_disabled(
             check=True,
             capture_output=True,
         )
-    assert {path.name: path.read_text() for path in target.iterdir()} == {f"{n}": f"{n}" for n in range(WRITES)}
+    assert {path.name: path.read_text() for path in target.iterdir()} == {f"{n}": f"{n}" for n in range(files)}
     forwarded = forwarded_writes(cluster3) - before
-    assert (forwarded < WRITES / 3) == is_routed
+    assert (forwarded < files / 3) == is_routed

@@ -357,13 +357,22 @@ NO_OVERLOAD = SimpleNamespace(reads=None, writes=None, can_meet_deadline=lambda 
 """A stand-in for Overload (kvstore/server/http/admission/overload.py) that admits every request."""
 
 
+def backend_of(cluster: Cluster) -> SimpleNamespace:
+    """Return what a batch needs of NodeBackend, for keys without a policy."""
+    node = cluster.nodes[0]
+    return SimpleNamespace(
+        begin_read=node.begin_read,
+        begin_writes=lambda requests, timeout_s, on_outcomes, _: node.begin_writes(requests, timeout_s, on_outcomes),
+    )
+
+
 async def test_http_batch_continues_while_some_puts_hang() -> None:
     cluster = await form_cluster()
     for node_id in (1, 2):
         make_writes_hang(cluster, keys_with_primary(cluster, node_id, MANY_KEYS[:100])[0])
     body = {"operations": [{"op": "put", "key": key.decode(), "value": "new"} for key in MANY_KEYS]}
     service = SimpleNamespace(
-        backend=cluster.nodes[0],
+        backend=backend_of(cluster),
         value_bytes_max=1 << 20,
         view=SimpleNamespace(node_name="n0", topology=cluster.topology),
         overload=NO_OVERLOAD,
@@ -380,13 +389,12 @@ async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, mo
     random = Random(seed)
     cluster = await form_cluster(3 if seed % 2 else 5)
     monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", random.choice([1, 2, 7, 128]))
-    backend = cluster.nodes[0]
     existing = dict[str, str]()
     service = SimpleNamespace(
-        backend=backend,
+        backend=backend_of(cluster),
         value_bytes_max=1 << 20,
         view=SimpleNamespace(node_name="n0", topology=cluster.topology),
-        wall_ms=backend.ballots.now_ms,
+        wall_ms=cluster.nodes[0].ballots.now_ms,
         overload=NO_OVERLOAD,
         access=None,
     )
