@@ -41,7 +41,7 @@ PAGE_TIMEOUT_FRACTION = 0.1
 LIST_LIMIT_MAX keys until one takes PAGE_S, or this fraction of the timeout, or has PAGE_KEYS_MAX keys.
 """
 HISTORY_PAGE_KEYS = 128
-"""The size of a page if keys have history, which makes each delete about ten times as expensive."""
+"""The size of a page if keys have history, which makes each delete many times as expensive."""
 _Page = tuple[dict[bytes, int], bytes | None]
 """The keys of one page with the sizes of their values, and the key after which the next page starts."""
 
