@@ -38,7 +38,7 @@ class LockStrategy(Enum):
     AT_ONCE = auto()
     """Lock all of a transaction's keys in parallel.
 
-    Wait only for the highest key, and fail if another key is locked.
+    With several keys, fail instead of waiting for a key that is locked.
     """
     IN_ORDER = auto()
     """Lock the keys one by one in byte order, and wait for each key that is locked."""

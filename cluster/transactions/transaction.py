@@ -19,9 +19,9 @@ A key that is only compared or read needs no lock, because the confirm phase pro
 moment, and that no other transaction was about to change it (Tu et al., "Speedy Transactions in Multicore In-Memory
 Databases", 2013). If such a key does change, the next attempt locks it too, so that writers cannot starve the attempt.
 
-There are no deadlocks, because an attempt waits for a key only if all other keys that it holds or requests are lower in
-byte order. A read waits only while the attempt holds no key. The one exception is the attempt with the priority lock,
-and no attempt that holds a key ever waits for that one (priority_lock.py).
+There are no deadlocks: an attempt that requests several keys at once waits for none of them, and an attempt that waits
+takes its keys in byte order. A read waits only while the attempt holds no key. The one exception is the attempt with
+the priority lock, and no attempt that holds a key ever waits for that one (priority_lock.py).
 
 An intent contains the key's value, and the keys of one transaction can hold more than fits in memory. Each phase
 therefore handles a group of keys at a time, and the coordinator keeps only the version and the results of each key.
@@ -194,7 +194,7 @@ class Transaction:
             steps = [
                 (key, Observe(has_priority or not (locks or self.intents)))
                 if key in unlocked_keys
-                else (key, self._lock_step(key, is_highest=key == locks[-1], is_alone=len(locks) == 1))
+                else (key, self._lock_step(key, is_alone=len(locks) == 1))
                 for key in round_keys
             ]
             obstacles = [
@@ -215,12 +215,12 @@ class Transaction:
         """Let a subclass lock further keys. Return None on success, or else why the attempt must stop."""
         return None
 
-    def _lock_step(self, key: bytes, *, is_highest: bool, is_alone: bool) -> WriteIntent:
-        """Return the step that locks one key of a round. Without priority, only the round's highest key may wait."""
+    def _lock_step(self, key: bytes, *, is_alone: bool) -> WriteIntent:
+        """Return the step that locks one key of a round. Without priority, it waits only if it is alone."""
         has_priority = self.attempt.has_priority
-        holds_other_keys = has_priority or bool(self.intents) or (is_highest and not is_alone)
+        holds_other_keys = has_priority or bool(self.intents)
         now_ms = self._request.operations[0][1].now_ms
-        return WriteIntent(self.attempt, self._operations_on(key), has_priority or is_highest, holds_other_keys, now_ms)
+        return WriteIntent(self.attempt, self._operations_on(key), has_priority or is_alone, holds_other_keys, now_ms)
 
     def _on_read(
         self, key: bytes, outcome: ChangeOutcome
