@@ -13,6 +13,7 @@ from typing import Protocol
 
 import msgspec
 
+from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.scan_entry import ScanEntry as ScanEntry  # noqa: PLC0414 - the interface exports its types
@@ -67,6 +68,26 @@ class CorruptState(msgspec.Struct, frozen=True):
     """Returned instead of a key's state when its row fails the checksum. It must never be treated as a missing key."""
 
     reason: str
+
+
+class KeyHeader(msgspec.Struct, frozen=True, gc=False):
+    """What a write that replaces a plain record must know about the key's state."""
+
+    promised: int = NONE
+    ballot: int = NONE
+    """The ballot of the accepted record, or NONE if the key has no record."""
+    version: int = NONE
+    has_value: bool = False
+
+    @classmethod
+    def from_state(cls, state: ReplicaState) -> KeyHeader | None:
+        """Return the header of a state, or None if its record is not plain."""
+        if (record := state.record) is None:
+            return cls(state.promised)
+        return cls(state.promised, record.ballot, record.version, record.value is not None) if record.is_plain else None
+
+
+ABSENT_KEY = KeyHeader()
 
 
 class RowSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -246,6 +267,13 @@ class StorageEngine(Protocol):
         engine may leave out the values, lineages and request logs of the records.
         """
 
+    async def load_headers(self, keys: Sequence[bytes]) -> dict[bytes, KeyHeader]:
+        """Return the verified header of each key's committed state, or ABSENT_KEY for an unknown key.
+
+        A key is left out if its record is not plain or its header is corrupt. The engine may leave out other keys too,
+        and the caller must then use `load`. Raises StorageError.
+        """
+
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
         """Return what `load` would return, but at once, or return None if the caller must use `load` instead.
 
@@ -318,6 +346,9 @@ class StorageEngine(Protocol):
         A pass that starts with `after=b""` sees every key that was committed before that first call, including keys
         that have only a promise.
         """
+
+    async def key_after(self, after: bytes, rows: int) -> bytes | None:
+        """Return the key that is `rows` stored rows after `after`, or None. Recent writes need not be counted."""
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """Examine the next `rows_max` rows, in any order, and return the keys whose values exceed `bytes_max` bytes.

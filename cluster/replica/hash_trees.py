@@ -12,6 +12,7 @@ different fencing tokens into it (protocol/acceptor.py). Promises are not compar
 
 from __future__ import annotations
 
+import struct
 from array import array
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from hashlib import blake2b
@@ -48,6 +49,20 @@ def digest_of_record(key: bytes, record: Record | None) -> int:
     hashing = _empty.copy()
     hashing.update(record.ballot.to_bytes(8, "big") + key)
     return int.from_bytes(hashing.digest(), "big")
+
+
+def digests_of(keys: Iterable[bytes], ballots: Iterable[int]) -> tuple[int, ...]:
+    """Return digest() for many records without fencing tokens. The ballot NONE stands for no record, and gives 0."""
+    digests = []
+    new_hashing = _empty.copy
+    for key, ballot in zip(keys, ballots, strict=True):
+        if ballot:
+            hashing = new_hashing()
+            hashing.update(ballot.to_bytes(8) + key)
+            digests.append(hashing.digest())
+        else:
+            digests.append(bytes(DIGEST_BYTES))
+    return struct.unpack(f">{len(digests)}Q", b"".join(digests))
 
 
 def digest(key: bytes, ballot: int, fences: int = 0) -> int:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
+from itertools import filterfalse, repeat
 
 import msgspec
 
@@ -117,6 +118,32 @@ class RecordCache:
         self._note_absent([key for key, entry in added.items() if entry.state.record is None])
         return added
 
+    def hold(self, states: Mapping[bytes, ReplicaState], ticket: int, positions: list[int]) -> dict[bytes, CacheEntry]:
+        """Cache the uncommitted states of uncached keys, and return the entries that the caller must pass to release().
+
+        The entries evict nothing, because they count as empty until they are written again or released.
+        """
+        entries = map(CacheEntry, states.values(), repeat(ticket), repeat(0), positions)
+        held = dict(zip(states, entries, strict=True))
+        self._entries.update(held)
+        return held
+
+    def release(self, held: Mapping[bytes, CacheEntry]) -> None:
+        """Remove the entries of hold(), whose states are now on disk. Those that a request has used stay cached."""
+        entries = self._entries
+        for key, entry in held.items():
+            if entries.get(key) is not entry:
+                continue
+            record = entry.state.record
+            if entry.is_used or entry.size or (record is not None and len(record.value or b"") > SMALL_VALUE_BYTES_MAX):
+                self._clock_queue.append(key)  # Eviction notes a large value in its filter.
+                self.update_sizes({key: entry})
+            else:
+                del entries[key]
+
+    def uncached(self, keys: Iterable[bytes]) -> list[bytes]:
+        return list(filterfalse(self._entries.__contains__, keys))
+
     def _insert(self, added: dict[bytes, CacheEntry], size_bytes: int) -> None:
         self._entries.update(added)
         self._clock_queue.extend(added)
@@ -222,7 +249,7 @@ class RecordCache:
             else:
                 del entries[key]
                 excess -= entry.size
-                if entry.size > ENTRY_OVERHEAD_BYTES + SMALL_VALUE_BYTES_MAX:
+                if (entry.size or _size(key, entry.state)) > ENTRY_OVERHEAD_BYTES + SMALL_VALUE_BYTES_MAX:
                     self.large_values.add(entry.position)
                 skipped = 0
         self.size_bytes = self._bytes_max + excess

@@ -5,15 +5,17 @@ The cache is always at least as new as the disk: a state stays cached until the 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import repeat
+from typing import cast
 
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
-from kvstore.cluster.replica.hash_trees import HashTrees, digest, digest_of_record
+from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record, digests_of
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
+from kvstore.storage.engine import KeyHeader
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.keyspace import hash_of, hashes_of, slices_of
 from kvstore.storage.record import Record, ReplicaState
@@ -21,7 +23,10 @@ from kvstore.storage.record import Record, ReplicaState
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
 """A change to one key, as (key, cache entry, previous record, the Paxos acceptor's decision)."""
 OnAccepted = Callable[[Sequence[tuple[bytes, Record | None, Record]], int], None]
-"""Receives accepted writes as (key, old record, new record), and the number of the disk commit that stores them."""
+"""Receives accepted writes as (key, old record, new record), and the number of the disk commit that stores them.
+
+Of an old record, only the ballot, the version, and whether it is an intent, a value or a tombstone are reliable.
+"""
 
 BULK_KEYS_MIN = 3
 """The number of keys that one message must change before the bulk path of write_all() is faster than single writes."""
@@ -124,16 +129,38 @@ class KeyStates:
                 digests.append((entry.position, old_digest, digest))
                 if decision.displaced is not None:
                     self._write_displaced(key, decision.displaced)
-        if self.purging:
-            for key, partition in zip(states, slices_of(states, self.trees.partitions), strict=True):
-                if partition in self.purging:
-                    self.purging[partition].add(key)
+        self._exclude_all_from_purge(states)
         ticket = self.commits.put_all(states, self.trees.replace_digests(digests))
         if accepted:
             for save_preimages in self.preimage_hooks:
                 save_preimages(accepted)
             self.on_accepted(accepted, ticket)
         self.cache.update_sizes(entries)
+        self.shrink()
+
+    def write_block(self, states: Mapping[bytes, ReplicaState], before: Mapping[bytes, KeyHeader]) -> int:
+        """Replace plain records of uncached keys with other plain records, and return the number of the disk commit.
+
+        No snapshot may be open, because the old values are unknown.
+        """
+        headers = list(map(before.__getitem__, states))
+        records = cast("list[Record]", [state.record for state in states.values()])
+        positions = hashes_of(states)
+        old_digests = digests_of(states, [header.ballot for header in headers])
+        digests = digests_of(states, [record.ballot for record in records])
+        self._exclude_all_from_purge(states)
+        leaves = self.trees.replace_digests(zip(positions, old_digests, digests, strict=True))
+        ticket = self.commits.put_all(states, leaves)
+        self.commits.on_durable(ticket, partial(self._release, self.cache.hold(states, ticket, positions)))
+        replaced = [
+            Record(header.ballot, header.version, False, b"" if header.has_value else None) if header.ballot else None
+            for header in headers
+        ]
+        self.on_accepted(list(zip(states, replaced, records, strict=True)), ticket)
+        return ticket
+
+    def _release(self, held: Mapping[bytes, CacheEntry]) -> None:
+        self.cache.release(held)
         self.shrink()
 
     def store_displaced(self, key: bytes, record: Record, on_durable: Callable[[], None]) -> None:
@@ -162,12 +189,18 @@ class KeyStates:
 
         `ballots` has the ballot of each key's record, or NONE if there is no record. The caller must update the cache.
         """
-        digests = [digest(key, ballot) if ballot else 0 for key, ballot in ballots.items()]
+        digests = digests_of(ballots, ballots.values())
         return self.commits.drop_all(ballots, self.trees.replace_digests(zip(hashes_of(ballots), digests, repeat(0))))
 
     def exclude_from_purge(self, key: bytes) -> None:
         """Keep a purge that is in progress from deleting the key's row, because the row is about to change."""
         self.purging.get(self.trees.partition_of(key), set()).add(key)
+
+    def _exclude_all_from_purge(self, keys: Collection[bytes]) -> None:
+        if self.purging:
+            for key, partition in zip(keys, slices_of(keys, self.trees.partitions), strict=True):
+                if partition in self.purging:
+                    self.purging[partition].add(key)
 
     def cache_new(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
         """Cache those keys that this replica has certainly never held, and return their entries."""

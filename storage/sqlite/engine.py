@@ -23,6 +23,7 @@ from kvstore.storage.engine import (
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
     HintPage,
+    KeyHeader,
     Pause,
     RepairFailed,
     RetryableWriteError,
@@ -34,7 +35,7 @@ from kvstore.storage.engine import (
     StorageError,
     no_pause,
 )
-from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
+from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
@@ -42,6 +43,7 @@ from kvstore.storage.sqlite.journals.flusher import JournalFlusher, jitter_of
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
+from kvstore.storage.sqlite.ranges.pieces import key_at
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 from kvstore.storage.sqlite.ranges.summary_updates import SummaryUpdate
@@ -193,6 +195,13 @@ class SqliteEngine:
             self._ranges.cache.clear()  # A summary cannot be updated when the corrupt row is replaced.
         return {**found, **loaded}
 
+    async def load_headers(self, keys: Sequence[bytes]) -> dict[bytes, KeyHeader]:
+        """Return the headers of the keys with plain records, from the state journal or else from the table."""
+        reader = self._usable_reader()
+        found, rest = self._load_journalled(keys)
+        headers = await reader.load_headers(list(rest))
+        return headers | {key: header for key, state in found.items() if (header := KeyHeader.from_state(state))}
+
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
         """Return the committed state of each key without using a thread, or None if `load` must be used instead."""
         try:
@@ -297,6 +306,10 @@ class SqliteEngine:
         if not after:
             await self.flush_journal()
         return await self._usable_reader().keys(after, limit)
+
+    async def key_after(self, after: bytes, rows: int) -> bytes | None:
+        """Count rows in the key index of the table, without the journalled writes."""
+        return await key_at(self._usable_reader().fetch_step, KeyRange(b"", END_OF_KEYS).after(after), rows - 1)
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """Return the keys with large values among the next rows. Journalled writes are flushed before the first."""

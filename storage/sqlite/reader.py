@@ -18,6 +18,7 @@ from kvstore.storage.engine import (
     CorruptPages,
     CorruptState,
     HintPage,
+    KeyHeader,
     RowPage,
     RowSummary,
     ScanEntry,
@@ -28,9 +29,11 @@ from kvstore.storage.keyspace import end_of_prefix, hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
+from kvstore.storage.sqlite.headers import load_headers
 from kvstore.storage.sqlite.inline_reader import InlineReader
 from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes
 from kvstore.storage.sqlite.purgeable import find_purgeable, find_purgeable_in_table_order
+from kvstore.storage.sqlite.ranges.columns import SEPARATOR, bytes_of, concatenated
 from kvstore.storage.sqlite.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
 from kvstore.storage.sqlite.thread import WorkerThread
@@ -57,6 +60,7 @@ CACHE_SHARES = (1 / 2, 7 / 16, 1 / 16)
 little.
 """
 
+_JOINED_KEYS = f"SELECT count(*), {concatenated('key')} FROM ({schema.KEYS})"
 _SELECTS = {size: schema.select_records(size) for size in KEYS_PER_LOAD}
 _SELECT_HEADERS = {size: schema.select_headers(size) for size in KEYS_PER_LOAD}
 
@@ -94,6 +98,13 @@ class SqliteReader:
         for start in range(0, len(unique_keys), KEYS_PER_LOAD[-1]):
             found.update(await self._load_chunk(unique_keys[start : start + KEYS_PER_LOAD[-1]], values))
         return found
+
+    async def load_headers(self, keys: list[bytes]) -> dict[bytes, KeyHeader]:
+        """Return the headers of the keys with plain records. Raises StorageError."""
+        try:
+            return await load_headers(self._loads.fetch, keys)
+        except sqlite3.Error as error:
+            raise StorageError(f"Read failed for the headers of {len(keys)} keys: {error}.") from error
 
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
         """Return the stored state of each key without using a thread, or None if `load` must be used instead."""
@@ -206,7 +217,10 @@ class SqliteReader:
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
         """Return up to `limit` keys that sort after `after`, in byte order."""
-        return [key for (key,) in await self.fetch_step(schema.KEYS, (after, limit))]
+        ((count, joined),) = await self.fetch_step(_JOINED_KEYS, (after, limit))
+        if len(keys := bytes_of(joined).split(SEPARATOR)) == count:
+            return sorted(keys)
+        return [key for (key,) in await self.fetch_step(schema.KEYS, (after, limit))]  # A key contains the separator.
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """Return the keys with large values among the rows after the rowid `cursor`, and the last rowid examined."""

@@ -138,6 +138,9 @@ _STATE_LOSS = replace(
 _TRANSACTIONS = replace(
     coordinator_failures.QUIET, transaction_clients=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003
 )
+_BLOCKS = replace(
+    ROUGH, keys=6, batches=0.7, cache_bytes_max=1, cas_writes=0.0, puts=0.5, loss=0.0, tail=0.3, duration_s=12.0
+)
 _REQUEST_IDS = replace(ROUGH, request_ids=1.0)
 _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
@@ -157,6 +160,13 @@ MUTANTS = (
         "A value that was not chosen appears after the chosen one.",
         lambda: [patch.object(Acceptor, "may_accept", mutant_patches.relay_ignoring_promise)],
         DUELING_PROPOSERS,
+    ),
+    Mutant(
+        "block-ignores-the-headers",
+        "A block of writes follows the same rule as single accepts.",
+        "A delayed write replaces a newer one.",
+        lambda: [patch.object(Acceptor, "accept_block", mutant_patches.accept_whole_block)],
+        _BLOCKS,
     ),
     Mutant(
         "ack-before-commit",

@@ -291,3 +291,7 @@ async def block_without_expired_values(self: KeyLister, snapshot: ListingSnapsho
 
 def restore_stored_keys_only(block: RangeBlock, preimages: dict[bytes, Record | None], query: RangeQuery) -> None:
     _restore(block, {key: record for key, record in preimages.items() if key in block.ballots}, query)
+
+
+def accept_whole_block(self, records, headers, floor):
+    return {key: ReplicaState(records[key].ballot, records[key]) for key in headers}

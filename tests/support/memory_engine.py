@@ -23,6 +23,7 @@ from kvstore.storage.engine import (
     DataDirectoryCorrupt,
     DataDirectoryLocked,
     HintPage,
+    KeyHeader,
     OutOfDiskSpace,
     Pause,
     RowPage,
@@ -179,6 +180,13 @@ class MemoryEngine:
             for key in keys
         }
 
+    async def load_headers(self, keys: Sequence[bytes]) -> dict[bytes, KeyHeader]:
+        return {
+            key: header
+            for key, state in (await self.load(keys)).items()
+            if isinstance(state, ReplicaState) and (header := KeyHeader.from_state(state))
+        }
+
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
         if not self.loads_inline or self._unusable or not self.directory.corrupt_rows.keys().isdisjoint(keys):
             return None
@@ -259,6 +267,10 @@ class MemoryEngine:
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
         self._check_usable()
         return sorted(key for key in {*self.directory.states, *self.directory.corrupt_rows} if key > after)[:limit]
+
+    async def key_after(self, after: bytes, rows: int) -> bytes | None:
+        keys = await self.keys(after, rows)
+        return keys[-1] if len(keys) == rows else None
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         self._check_usable()
