@@ -23,7 +23,7 @@ from kvstore.cluster.protocol.messages.rebalancing import (
 )
 from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Unhealthy
 from kvstore.cluster.rebalancing.blocks import block_digest
-from kvstore.cluster.rebalancing.throttle import Throttle
+from kvstore.cluster.rebalancing.throttle import Step, Throttle
 from kvstore.cluster.recovery.source import PAGE_ROWS_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError
@@ -42,6 +42,12 @@ DROPPED = "partitions_dropped"
 """The node metadata key for the number of partitions that were deleted since the database was last compacted."""
 COMPACT_THRESHOLD = 0.1
 """The database is compacted once the deleted partitions exceed this fraction of the partitions that the node holds."""
+SNAPSHOT_PAUSE_SHARE = 20
+"""While a snapshot is open, the pause after a step of the cleanup, as a multiple of the time that the step took.
+
+Deleting a row of a moved partition writes about four pages, so at full speed the cleanup takes the whole disk.
+"""
+SNAPSHOT_PAUSE_S_MAX = 10.0
 log = structlog.get_logger()
 
 
@@ -156,7 +162,7 @@ class PartitionSource:
                 if not (rows := await replica.partitions.drop(partition, step.rows)):
                     return
                 self._store_dropped_count(dropped)
-                await self._throttle.end_step(step, rows)
+                await self._end_cleanup_step(step, rows)
             except StorageError as error:
                 log.error("Failed to delete a moved partition; retrying", partition=partition, error=str(error))
                 await asyncio.sleep(RETRY_S)
@@ -170,11 +176,19 @@ class PartitionSource:
                 remaining = await self._services.commits.run_exclusive(
                     partial(self._services.engine.compact, remaining, step.rows)
                 )
-                await self._throttle.end_step(step, step.rows)
+                await self._end_cleanup_step(step, step.rows)
         except StorageError as error:
             log.warning("Compaction failed: some disk space of moved partitions was not reclaimed", error=str(error))
         else:
             self._store_dropped_count(0)
+
+    async def _end_cleanup_step(self, step: Step, rows: int) -> None:
+        """Pause after deleting or moving rows, and for longer while a snapshot is read. A membership change goes on."""
+        services = self._services
+        took_s = services.context.clock.monotonic_s() - step.started_s
+        await self._throttle.end_step(step, rows)
+        if services.replica.states.preimage_hooks and services.topology().change is None:
+            await asyncio.sleep(min(SNAPSHOT_PAUSE_SHARE * took_s, SNAPSHOT_PAUSE_S_MAX))
 
     def _store_dropped_count(self, dropped: int) -> None:
         if dropped != self._dropped:

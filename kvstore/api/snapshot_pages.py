@@ -15,7 +15,7 @@ PACKED_SNAPSHOT_TYPE = "application/vnd.kvstore.snapshot+msgpack"
 """The media type of a SnapshotPage in MessagePack, which avoids the base64 encoding of keys and values in JSON."""
 
 
-class SnapshotPage(Struct, frozen=True):
+class SnapshotPage(Struct, frozen=True, omit_defaults=True):
     """One page of a snapshot, as returned by POST /v1/snapshots/{name}."""
 
     entries: list[SnapshotEntry]
@@ -26,6 +26,8 @@ class SnapshotPage(Struct, frozen=True):
     """How many stored values the snapshot page covers, including those hidden from the caller. Used for progress."""
     lacks: list[str]
     """Human-readable descriptions of the kinds of data that were left out of this page of the snapshot."""
+    ahead: bytes | None = None
+    """A guess at the `next` field of the following page, with which a client can request two pages at a time."""
 
 
 class SnapshotIntentResolver:

@@ -24,6 +24,7 @@ from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.cluster.model.locks.state import RECENT_MAX
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.cluster.snapshots.service import PAGE_KEYS
 from kvstore.storage.ballot import ballot_of, unix_ms_of, version_text
 from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.file import Backup, BackupHeader, BackupWriter
@@ -43,6 +44,33 @@ def single_node(tmp_path: Path) -> Iterator[ClusterHarness]:
 
 async def values_of(download: SnapshotDownload) -> dict[str, bytes]:
     return {entry.key.decode(): entry.value async for entry in download.entries(lambda _: None) if entry.is_user_value}
+
+
+async def test_snapshot_has_each_key_once_whether_the_guess_of_a_page_is_right_or_wrong(
+    single_node: ClusterHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The deleted keys in the fourth page make it end later than the node guesses."""
+    keys = [f"k/{number:05}" for number in range(5 * PAGE_KEYS + 50)]
+    deleted = keys[3 * PAGE_KEYS + 500 :][:10]
+    guesses = []
+    ends = []
+    fetch_page = SnapshotDownload._fetch_page
+
+    async def note_page(download, after):
+        page = await fetch_page(download, after)
+        guesses.append(page.ahead)
+        ends.append(page.next)
+        return page
+
+    monkeypatch.setattr(SnapshotDownload, "_fetch_page", note_page)
+    async with kvstore.connect(single_node.endpoints, timeout=60) as client, Nodes(single_node.endpoints) as nodes:
+        for start in range(0, len(keys), 1000):
+            await client.batch([Put(key, key) for key in keys[start : start + 1000]])
+        await client.batch([kvstore.Delete(key) for key in deleted])
+        async with SnapshotDownload(nodes) as download:
+            found = [entry.key.decode() async for entry in download.entries(lambda _: None) if entry.is_user_value]
+    assert found == [key for key in keys if key not in deleted]
+    assert {guess in ends for guess in guesses if guess} == {True, False}
 
 
 @pytest.mark.extended

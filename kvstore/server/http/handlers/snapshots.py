@@ -68,8 +68,11 @@ async def read(context: RequestContext) -> Response:
     bulk = context.service.overload.bulk
     keys = BUSY_PAGE_KEYS if bulk.is_busy else PAGE_KEYS
     with _snapshot_errors():
+        snapshots = context.service.backend.snapshots
         async with bulk.step(keys, context.params.timeout_s):
-            page = await context.service.backend.snapshots.page(context.name, cursor.after, keys)
+            page = await snapshots.page(context.name, cursor.after, keys)
+    is_full = len(page.entries) == PAGE_KEYS and not bulk.is_busy
+    ahead = await snapshots.guess_end(page.last) if is_full and page.last and page.last >= AFTER_INTERNAL_KEYS else None
     omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in page.absent]
     internal = page.entries[: bisect_left(page.entries, AFTER_INTERNAL_KEYS, key=key_of)]
     if any(entry.key == RESTORE_KEY and not RestoreMarker.decode(entry.value).is_done for entry in internal):
@@ -81,7 +84,7 @@ async def read(context: RequestContext) -> Response:
         elif any(entry.key.startswith(prefixes) for entry in internal):
             omitted.append(f"{description}, for which the access token needs `--allow {right}`")
     entries = [entry for entry in internal if _is_included(entry, permitted)] + page.entries[len(internal) :]
-    return _page_response(context, SnapshotPage(entries, page.last, len(page.entries), omitted))
+    return _page_response(context, SnapshotPage(entries, page.last, len(page.entries), omitted, ahead))
 
 
 def _page_response(context: RequestContext, page: SnapshotPage) -> Response:
