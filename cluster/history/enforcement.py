@@ -69,8 +69,8 @@ class PolicyEnforcer:
         if not self._policies.is_loaded:
             return True
         policy = self._policies.table.policy_of(request.key)
-        is_too_large = 0 < policy.value_bytes_max < len(request.value or b"")
-        return bool(policy.keep_versions) or is_too_large or self._is_in_transition(request.key, request.request_id)
+        is_restricted = bool(policy.keep_versions) or policy.is_too_large(request.value)
+        return is_restricted or self._is_in_transition(request.key, request.request_id)
 
     def _is_in_transition(self, key: bytes, request_id: RequestId | None) -> bool:
         """Return True if attempts of the request may have run both as a plain write and as a transaction."""
@@ -84,8 +84,7 @@ class PolicyEnforcer:
 
         def can_share(request: WriteRequest) -> bool:
             policy = self._policies.table.policy_of(request.key)
-            is_too_large = 0 < policy.value_bytes_max < len(request.value or b"")
-            return bool(policy.keep_versions) and not (is_too_large or request.condition.kind)
+            return bool(policy.keep_versions) and not (policy.is_too_large(request.value) or request.condition.kind)
 
         shared = [index for index in indexes if can_share(requests[index])]
         groups = [shared[first : first + GROUP_KEYS_MAX] for first in range(0, len(shared), GROUP_KEYS_MAX)]
@@ -126,7 +125,7 @@ class PolicyEnforcer:
         operations = [(key, self.limit_append(key, operation)) for key, operation in request.operations]
         for key, operation in operations:
             action = operation.action
-            if isinstance(action, SetAction) and 0 < policies[key].value_bytes_max < len(action.value or b""):
+            if isinstance(action, SetAction) and policies[key].is_too_large(action.value):
                 return PolicyViolation(key, policies[key].value_bytes_max)
         history = {key: policy for key, policy in policies.items() if policy.keep_versions}
         limited = replace(request, operations=operations, history=history, author=author)
@@ -157,6 +156,8 @@ class PolicyEnforcer:
                 result = OperationResult(logged.version, 0, 0) if isinstance(logged, WriteOk) else logged
                 applied = TxnApplied([result]) if isinstance(result, OperationResult) else OperationFailed(0, result)
                 return TxnCompleted(applied, found.replicas)
+            if (status := retries.look_up(found.record, request_id)) is not retries.RequestStatus.NEW:
+                return Unknown(request.needed, 0, (), None, is_id_reused=status is retries.RequestStatus.REUSED)
         name = msgpack.encode((key, request_id.client, request_id.number))
         idempotency_key = TxnIdempotencyKey(name, msgpack.encode(request_id), True, created_ms=request_id.created_ms)
         operations = [(key, replace(operation, request_id=None))]

@@ -23,6 +23,9 @@ class Policy(Struct, frozen=True):
     """How long an entry is kept after a newer one has replaced it."""
     value_bytes_max: int = 0
 
+    def is_too_large(self, value: bytes | None) -> bool:
+        return 0 < self.value_bytes_max < len(value or b"")
+
 
 NO_POLICY = Policy()
 

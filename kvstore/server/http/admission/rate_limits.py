@@ -29,8 +29,8 @@ class TokenUsage:
     def __init__(self, rate_per_s: int | None, delay: RejectionDelay) -> None:
         self.rate_per_s = rate_per_s
         self.delay = delay
-        """Slows down clients that ignore Retry-After. It is told of no served requests, so it keeps the rejections near
-        the rate that it considers harmless.
+        """Slows down clients that ignore Retry-After. The delay counts only the rejected requests, so it limits them
+        to a fixed rate, however many requests are served.
         """
         self.requests = 0
         """The number of requests and operations, including the rejected ones."""
