@@ -129,17 +129,17 @@ class RecordCache:
         return held
 
     def release(self, held: Mapping[bytes, CacheEntry]) -> None:
-        """Remove the entries of hold(), whose states are now on disk. Those that a request has used stay cached."""
+        """End the hold on entries whose states are now on disk. If the cache is full, only those in use stay in it."""
         entries = self._entries
-        for key, entry in held.items():
-            if entries.get(key) is not entry:
-                continue
-            record = entry.state.record
-            if entry.is_used or entry.size or (record is not None and len(record.value or b"") > SMALL_VALUE_BYTES_MAX):
-                self._clock_queue.append(key)  # Eviction notes a large value in its filter.
-                self.update_sizes({key: entry})
-            else:
-                del entries[key]
+        kept = {key: entry for key, entry in held.items() if entries.get(key) is entry}
+        if self.size_bytes + len(kept) * (ENTRY_OVERHEAD_BYTES + SMALL_VALUE_BYTES_MAX) > self._bytes_max:
+            for key, entry in list(kept.items()):
+                value = entry.state.record and entry.state.record.value
+                # Only an eviction notes a large value in its filter.
+                if not (entry.is_used or entry.size or len(value or b"") > SMALL_VALUE_BYTES_MAX):
+                    del entries[key], kept[key]
+        self._clock_queue.extend(kept)
+        self.update_sizes(kept)
 
     def uncached(self, keys: Iterable[bytes]) -> list[bytes]:
         return list(filterfalse(self._entries.__contains__, keys))

@@ -18,6 +18,14 @@ from tests.support.in_process_cluster import PARTITIONS, form_cluster, until
 KEYS = [b"block/%d" % number for number in range(6 * BLOCK_KEYS_MIN)]
 
 
+async def with_little_room():
+    """Return a cluster whose caches can hold all KEYS, but have no room to spare for a block."""
+    cluster = await form_cluster()
+    for node in cluster.nodes:
+        node.replica.states.cache._bytes_max = 1_000 * len(KEYS)
+    return cluster
+
+
 def block_of(ballot, value=b"new"):
     return AcceptMany([Accept(key, Record(ballot, ballot, False, value), NONE) for key in KEYS])
 
@@ -49,7 +57,7 @@ def note_changes(node):
 @pytest.mark.parametrize("seed", range(6))
 async def test_block_has_the_same_effect_as_single_accepts(seed):
     random = Random(seed)
-    cluster = await form_cluster()
+    cluster = await with_little_room()
     together, alone = cluster.nodes[1], cluster.nodes[2]
     changes = note_changes(together), note_changes(alone)
     ballots = list(cluster.nodes[0].ballots.next_ballots(100))
@@ -78,7 +86,7 @@ async def test_block_has_the_same_effect_as_single_accepts(seed):
 
 
 async def test_block_is_neither_acknowledged_nor_forgotten_before_it_is_on_disk():
-    cluster = await form_cluster()
+    cluster = await with_little_room()
     node = cluster.nodes[1]
     lower, ballot = cluster.nodes[0].ballots.next_ballots(2)
     node.disk_ready.clear()
@@ -95,7 +103,7 @@ async def test_block_is_neither_acknowledged_nor_forgotten_before_it_is_on_disk(
 
 
 async def test_request_that_arrives_while_the_headers_are_read_follows_the_block():
-    cluster = await form_cluster()
+    cluster = await with_little_room()
     node = cluster.nodes[1]
     first, second = cluster.nodes[0].ballots.next_ballots(2)
     await cluster.send(1, block_of(first, b"old"))
@@ -108,7 +116,7 @@ async def test_request_that_arrives_while_the_headers_are_read_follows_the_block
 
 
 async def test_snapshot_that_opens_while_the_headers_are_read_gets_the_old_values():
-    cluster = await form_cluster()
+    cluster = await with_little_room()
     node = cluster.nodes[1]
     first, second = cluster.nodes[0].ballots.next_ballots(2)
     await cluster.send(1, block_of(first, b"old"))
@@ -121,10 +129,18 @@ async def test_snapshot_that_opens_while_the_headers_are_read_gets_the_old_value
 
 
 async def test_late_block_prevents_a_purge_of_tombstones():
-    cluster = await form_cluster()
+    cluster = await with_little_room()
     barriers = cluster.nodes[1].replica.barriers
     late, watermark = cluster.nodes[0].ballots.next_ballots(2)
     partition = cluster.nodes[1].trees.partition_of(KEYS[0])
     barriers.open(partition, watermark, float("inf"))
     await cluster.send(1, block_of(late))
     assert "arrived late" in barriers.failure_reason(partition, watermark)
+
+
+async def test_block_stays_in_a_cache_that_has_room():
+    cluster = await form_cluster()
+    cache = cluster.nodes[1].replica.states.cache
+    await cluster.send(1, block_of(cluster.nodes[0].ballots.next_ballot()))
+    assert cache.uncached(KEYS) == []
+    assert cache.size_bytes == sum(entry.size for _, entry in cache.entries()) > 500 * len(KEYS)
