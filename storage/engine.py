@@ -344,7 +344,7 @@ class StorageEngine(Protocol):
         """Return up to `limit` keys that sort after `after`, in byte order. An empty list marks the end.
 
         A pass that starts with `after=b""` sees every key that was committed before that first call, including keys
-        that have only a promise.
+        that have only a promise. This method and large_keys() are for background scans, and may yield to listings.
         """
 
     async def key_after(self, after: bytes, rows: int) -> bytes | None:

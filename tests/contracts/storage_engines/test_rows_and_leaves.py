@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -10,6 +12,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowPage, RowSummary, StorageBatch, StorageEngine, StorageError
 from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import hash_of, hash_range_of
+from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.engine_directories import EngineDirectories, accepted, keys, run_with_directories, states
 from tests.support.tiers import extended
@@ -308,3 +311,18 @@ async def test_large_keys_are_found_in_steps_of_any_size(engine: StorageEngine, 
         large, cursor = await engine.large_keys(cursor, rows_max, 10)
         found += large
     assert sorted(found) == [b"a", b"e"]
+
+
+async def test_background_scans_finish_while_ranges_are_read_without_a_pause(engine: StorageEngine) -> None:
+    await engine.write(StorageBatch({b"a": accepted(5, b"large")}))
+
+    async def read_forever() -> None:
+        while True:
+            await engine.read_range(RangeQuery(KeyRange(b"", END_OF_KEYS), limit=1))
+            await asyncio.sleep(0)
+
+    async with asyncio.TaskGroup() as tasks:
+        readers = [tasks.create_task(read_forever()) for _ in range(2)]
+        assert await asyncio.gather(engine.keys(b"", 2), engine.large_keys(0, 2, 1)) == [[b"a"], ([b"a"], None)]
+        for reader in readers:
+            reader.cancel()
