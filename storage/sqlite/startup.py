@@ -22,6 +22,7 @@ def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes
     if is_new:
         apply_settings(connection, schema.NEW_FILE_SETTINGS)
     apply_settings(connection, (*schema.WRITER_SETTINGS, schema.cache_setting(cache_bytes)))
+    read_pragma(connection, "user_version")  # A copy that was not in WAL mode gets its log files at the next read.
     if is_new:
         _create_tables(connection)
     elif version < schema.SCHEMA_VERSION:

@@ -57,6 +57,21 @@ async def test_long_read_blocks_no_write_and_the_log_is_emptied_afterwards(
     await engine.close()
 
 
+async def test_copy_made_with_vacuum_into_opens(tmp_path: Path, other_program: sqlite3.Connection) -> None:
+    batch = large_batch(1)
+    engine = SqliteEngine(tmp_path)
+    await engine.open()
+    await engine.write(batch)
+    await engine.close()
+    (tmp_path / "copy").mkdir()
+    other_program.execute("VACUUM INTO ?", (str(tmp_path / "copy" / "kvstore.db"),))
+
+    copy = SqliteEngine(tmp_path / "copy")
+    await copy.open()
+    assert await copy.load(list(batch.states)) == batch.states
+    await copy.close()
+
+
 async def test_startup_during_a_read_truncates_garbage_at_the_end_of_the_log(
     tmp_path: Path, other_program: sqlite3.Connection
 ) -> None:
