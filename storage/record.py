@@ -100,6 +100,14 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return a copy of the record for proposing under another ballot. The version and the value stay the same."""
         return replace(self, ballot=ballot, weak=weak)
 
+    def with_version(self, version: int) -> Record:
+        """Return a copy of the record with an earlier version, for a retry that keeps the version of its first attempt.
+
+        The lineage must not be newer than that version, or the record would supersede newer weak writes.
+        """
+        lineage = self.lineage and Lineage(min(self.value_version, version), min(self.root_version, version))
+        return replace(self, version=version, lineage=lineage)
+
     def without_value(self) -> Record:
         """Return a copy of the record without its value, for a reader that needs only the ballot and the version."""
         return replace(self, value=None)

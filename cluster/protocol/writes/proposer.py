@@ -372,7 +372,7 @@ class Proposer:
         record = record and retries.with_request_log(self.change, base, record)
         if record is None or self.sent is None or isinstance(self.change, Merge):  # A merge sets its own version.
             return record
-        return msgspec.structs.replace(record, version=self.sent)
+        return record.with_version(self.sent)
 
     def _apply_once(
         self, base: Record | None, ballot: int

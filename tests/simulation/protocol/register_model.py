@@ -723,7 +723,9 @@ class RegisterModel:
                 self._run_alone(self._change(0, Merge(record)))
         records = [replica.state.record for replica in self.replicas]
         version = records[0].version if records[0] is not None else self.purged
-        written = version if version in self.written else self.purged  # Only a real write supersedes another.
+        # Only a real write supersedes another. A merge that was retried may have given a weak write any new version.
+        versions = (version, records[0].value_version) if records[0] is not None else ()
+        written = next(filter(self.written.__contains__, versions), self.purged)
         return (
             all(record == records[0] for record in records)
             and all(acked <= written for acked in self.acknowledged)

@@ -35,6 +35,11 @@ def test_schedules_are_linearizable_and_converge(preset: str, seeds: range) -> N
         assert is_correct(seed, PRESETS[preset], Rules()), f"{preset}: seed {seed}"
 
 
+@pytest.mark.parametrize(("preset", "seed"), [("deferred writes", 100), ("early replies", 434)])
+def test_retried_conditional_write_does_not_supersede_a_newer_weak_write(preset: str, seed: int) -> None:
+    assert is_correct(seed, PRESETS[preset], Rules())
+
+
 # -- mutants, each of which lacks one rule of docs/design/protocol.md ---------------------------------------
 
 
