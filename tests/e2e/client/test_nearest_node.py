@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import count
@@ -12,6 +11,7 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster.routing.router import Router
+from tests.support.background_loop import background_loop
 from tests.support.cluster_harness import wait_until
 from tests.support.delaying_relay import DelayingRelay, delaying_relay
 from tests.support.faulty_links import ProxiedCluster
@@ -73,10 +73,11 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Callable[..., Caller]]:
         def connect(*endpoints: str, **options: Any) -> Caller:
             if request.param == "sync":
                 return Caller(stack.enter_context(kvstore.connect(endpoints, **options)), lambda result: result)
-            runner = stack.enter_context(asyncio.Runner())
+            # A loop that stopped between calls would add the test's pauses to the measured round-trip times.
+            run = stack.enter_context(background_loop())
             client = kvstore.connect_async(endpoints, **options)
-            stack.callback(lambda: runner.run(client.close()))
-            return Caller(client, runner.run)
+            stack.callback(lambda: run(client.close()))
+            return Caller(client, run)
 
         yield connect
 

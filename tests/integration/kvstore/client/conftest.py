@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
 import pytest
 
+from tests.support.background_loop import background_loop
 from tests.support.scripted_node import ScriptedNode, serve_nodes
 from tests.support.virtual_time import VirtualTimeLoop
 
@@ -25,24 +25,12 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 @pytest.fixture
 def serve() -> Iterator[Serve]:
     """Yield a function that serves scripted nodes from a separate thread and returns their URLs."""
-    with ExitStack() as stack:
-        loop = asyncio.new_event_loop()
-        thread = threading.Thread(target=loop.run_forever)
-        thread.start()
-
-        def run(work: object) -> object:
-            return asyncio.run_coroutine_threadsafe(work, loop).result()  # type: ignore[arg-type]
-
-        def stop_loop() -> None:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
-            loop.close()
+    with background_loop() as run, ExitStack() as stack:
 
         def start(*copies: ScriptedNode) -> list[str]:
             serving = serve_nodes(*copies)
             urls = run(serving.__aenter__())
             stack.callback(lambda: run(serving.__aexit__(None, None, None)))
-            return urls  # type: ignore[return-value]
+            return urls
 
-        stack.callback(stop_loop)
         yield start
