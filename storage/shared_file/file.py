@@ -205,8 +205,10 @@ class SharedFile:
         except DataDirectoryUnusable as error:
             connection.close()
             raise FileUnusable(f"Cannot use {self.path}. {error}") from None
-        except BaseException:
+        except BaseException as error:
             connection.close()
+            if isinstance(error, sqlite3.Error) and _primary_code(error) in MALFORMED_CODES:
+                raise self._unreadable_file_error(error) from error
             raise
         return connection
 
@@ -215,12 +217,14 @@ class SharedFile:
 
         The check takes no lock and changes neither the file nor its write-ahead log, if it has one.
         """
-        if not os.path.exists(self.path) or os.path.getsize(self.path) == 0:
+        if _is_missing_or_empty(self.path):
             return
         for attempt in range(1, IDENTIFY_ATTEMPTS_MAX + 1):
             try:
                 self._identify_without_lock()
             except FileUnusable:
+                if _is_missing_or_empty(self.path):  # Another process has rolled back an interrupted creation.
+                    return
                 # A file that another process is still creating can look invalid, but it then has a journal file.
                 if attempt == IDENTIFY_ATTEMPTS_MAX or not os.path.exists(f"{self.path}-journal"):
                     raise
@@ -234,6 +238,9 @@ class SharedFile:
             uri = f"{Path(self.path).as_uri()}?mode=ro&immutable=1"
             connection = sqlite3.connect(uri, uri=True, isolation_level=None)
             try:
+                # During a commit, and after a crash in one, the header can count pages that the file lacks. This
+                # setting tolerates that. The connection that takes locks then waits for the commit or rolls it back.
+                connection.execute("PRAGMA writable_schema = 1")
                 # A kvstore file has its id from the first commit on. A non-empty file that looks empty is another
                 # program's database whose contents are still in its write-ahead log.
                 if not self._check_format(connection):
@@ -241,10 +248,7 @@ class SharedFile:
             finally:
                 connection.close()
         except sqlite3.Error as error:
-            raise FileUnusable(
-                f"Cannot use {self.path}: {error}. The file is not a kvstore database, is corrupt, or is not readable "
-                "by this user. Nothing was changed."
-            ) from error
+            raise self._unreadable_file_error(error) from error
 
     def _check_format(self, connection: sqlite3.Connection) -> bool:
         """Return False for an empty database and True for a supported kvstore file. Otherwise raise FileUnusable."""
@@ -263,6 +267,12 @@ class SharedFile:
                 f"to {schema.SCHEMA_VERSION}. Nothing was changed. Use the newer release that wrote the file."
             )
         return True
+
+    def _unreadable_file_error(self, error: sqlite3.Error) -> FileUnusable:
+        return FileUnusable(
+            f"Cannot use {self.path}: {error}. The file is not a kvstore database, is corrupt, or is not readable "
+            "by this user. Nothing was changed."
+        )
 
     def _foreign_file_error(self) -> FileUnusable:
         return FileUnusable(
@@ -356,6 +366,10 @@ class SharedFile:
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()
+
+
+def _is_missing_or_empty(path: str) -> bool:
+    return not os.path.exists(path) or os.path.getsize(path) == 0
 
 
 def _identity_of(path: str) -> tuple[int, int] | None:

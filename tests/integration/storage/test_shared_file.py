@@ -102,6 +102,13 @@ def test_file_that_is_not_a_database_is_rejected_unchanged(path: Path, content: 
     assert "not a kvstore database" in assert_rejected(path)
 
 
+def test_truncated_file_is_rejected_unchanged(file: SharedFile, path: Path) -> None:
+    file.write(putting(b"a", b"." * 20_000))
+    file.close()
+    os.truncate(path, 8_192)
+    assert "corrupt" in assert_rejected(path)
+
+
 def test_newer_schema_is_rejected_unchanged(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
     file.close()
@@ -465,6 +472,23 @@ def test_acknowledged_writes_survive_sigkill_and_are_atomic(path: Path, start_wr
     checker = sqlite3.connect(path)
     assert checker.execute("PRAGMA integrity_check").fetchone() == ("ok",)
     checker.close()
+
+
+@pytest.mark.parametrize("size", [4_096, 14_000, 61_440], ids=["first page", "half-created tables", "later commit"])
+def test_file_opens_after_its_writer_died_while_extending_it(file: SharedFile, path: Path, size: int) -> None:
+    """The kernel kills the writer at the size limit, when the header already counts the pages that are missing."""
+    limited = (
+        "import resource, signal; signal.signal(signal.SIGXFSZ, signal.SIG_DFL); "
+        f"resource.setrlimit(resource.RLIMIT_CORE, (0, 0)); resource.setrlimit(resource.RLIMIT_FSIZE, ({size}, {size}))"
+    )
+    command = [sys.executable, "-B", "-c", limited + WRITER, str(path), "a"]
+    killed = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False, timeout=60)
+    assert killed.returncode == -signal.SIGXFSZ
+    assert path.stat().st_size == size
+    last = len(killed.stdout.splitlines())
+    assert value_at(file, b"a/x") == value_at(file, b"a/y") == (b"%d" % last * 2_000 if last else None)
+    file.write(putting(b"a/x", b"still writable"))
+    assert value_at(file, b"a/x") == b"still writable"
 
 
 def test_disk_error_loses_no_acknowledged_write(path: Path) -> None:
