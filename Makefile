@@ -179,10 +179,10 @@ loadtest: $(VENV)/.develops
 convergence: $(VENV)/.develops
 	$(BIN)/python -m tests.e2e.cluster.convergence
 
-# Runs the long fault-injection tests. The first hour or so tests random schedules of the protocol's pure parts, and
-# crashes at each step of a membership change. Then, within MINUTES, it runs simulator seeds, checks that the simulator
-# detects deliberate bugs, and runs every workload under every fault on real processes. A table of results is printed at
-# the end. For a short run:
+# Runs the long fault-injection tests. They take about 100 minutes on two cores, and start with random schedules of the
+# protocol's pure parts and crashes at each step of a membership change. Then, within MINUTES, they run simulator seeds,
+# check that the simulator detects deliberate bugs, and run every workload under every fault on real processes. A table
+# of results is printed at the end. For a short run:
 # make campaign SEEDS=40 FAULTS=kill SECONDS=5
 SEEDS ?= 10000
 JOBS ?= 2

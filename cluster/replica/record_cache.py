@@ -129,7 +129,10 @@ class RecordCache:
         return held
 
     def release(self, held: Mapping[bytes, CacheEntry]) -> None:
-        """End the hold on entries whose states are now on disk. If the cache is full, only those in use stay in it."""
+        """End the hold on entries whose states are now on disk.
+
+        If the cache could not take them with values of the largest small size, only those in use stay in it.
+        """
         entries = self._entries
         kept = {key: entry for key, entry in held.items() if entries.get(key) is entry}
         if self.size_bytes + len(kept) * (ENTRY_OVERHEAD_BYTES + SMALL_VALUE_BYTES_MAX) > self._bytes_max:
