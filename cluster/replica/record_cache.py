@@ -131,7 +131,7 @@ class RecordCache:
     def release(self, held: Mapping[bytes, CacheEntry]) -> None:
         """End the hold on entries whose states are now on disk.
 
-        If the cache could not take them with values of the largest small size, only those in use stay in it.
+        If the cache is full, only the entries in use stay. The check counts each value as SMALL_VALUE_BYTES_MAX.
         """
         entries = self._entries
         kept = {key: entry for key, entry in held.items() if entries.get(key) is entry}
