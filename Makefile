@@ -10,8 +10,8 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 
 .PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
-  bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits overload loadtest \
-  convergence campaign clean
+  bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
+  overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -161,6 +161,11 @@ bench-sites: $(VENV)/.develops
 # Shows how much a token that sends ten times its rate limit raises the p99 latency of another token, in 35 seconds.
 bench-limits: $(VENV)/.develops
 	@$(BIN)/python -m loadtests.bench.rate_limits
+
+# Turns each optimisation off in turn and shows its gain, in about 15 minutes. NAMES="routing coalescing" selects some.
+NAMES ?=
+bench-optimisations: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.optimisations $(NAMES)
 
 # Loads a fresh cluster at two and four times its capacity, for ten seconds each. Shows how many requests succeed in
 # time, how many are rejected, and how quickly they are rejected.

@@ -7,6 +7,7 @@ import itertools
 import os
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -67,9 +68,20 @@ def start_process(
 class LoadCluster(LocalCluster):
     """A local cluster for callers that have no event loop. They pass the cluster's coroutines to `run`."""
 
-    def __init__(self, layout: Layout, directory: Path, runner: asyncio.Runner, settings: NodeSettings) -> None:
+    def __init__(
+        self,
+        layout: Layout,
+        directory: Path,
+        runner: asyncio.Runner,
+        settings: NodeSettings,
+        script: Sequence[str] = (),
+    ) -> None:
         def with_settings(plan: NodePlan) -> NodePlan:
             variables = {f"KVSTORE_{name.upper()}": str(value) for name, value in settings(plan.name).items()}
+            if script:
+                plan = replace(
+                    plan, command=[sys.executable, "-P", *script, *plan.command[plan.command.index("serve") :]]
+                )
             return replace(plan, environment={**plan.environment, **variables})
 
         super().__init__(map(with_settings, layout.plans(directory, plain_environment())))
@@ -143,7 +155,11 @@ class LoadCluster(LocalCluster):
 
 @contextmanager
 def fresh_cluster(
-    nodes: int = 3, base_port: int | None = None, offsets: Sequence[int] = (), settings: NodeSettings = lambda name: {}
+    nodes: int = 3,
+    base_port: int | None = None,
+    offsets: Sequence[int] = (),
+    settings: NodeSettings = lambda name: {},
+    script: Sequence[str] = (),
 ) -> Iterator[LoadCluster]:
     """Start a cluster in a temporary directory and wait until it is ready. Stop and delete the cluster on exit.
 
@@ -152,6 +168,7 @@ def fresh_cluster(
         base_port: The HTTP port of the first node, or None to choose a free port.
         offsets: Additional ports that must be free, relative to the base port.
         settings: Returns the non-default settings for each node name.
+        script: A Python script and its first arguments, which the nodes run instead of the `kvstore` command.
 
     Raises:
         ClusterFailed: A port is in use, or a node did not become ready.
@@ -161,7 +178,7 @@ def fresh_cluster(
         for port in (*layout.ports(), *(layout.base_port + offset for offset in offsets)):
             if not is_free(HOST, port):
                 raise ClusterFailed(f"Port {port} is already in use. Choose another --base-port.")
-        cluster = LoadCluster(layout, Path(directory), runner, settings)
+        cluster = LoadCluster(layout, Path(directory), runner, settings, script)
         try:
             runner.run(cluster.start())
             runner.run(cluster.wait_ready())

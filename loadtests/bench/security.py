@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.request import Request, urlopen
@@ -80,14 +81,15 @@ def _with_tokens(stack: ExitStack, directory: Path) -> _ClusterVariant:
         )
 
 
+def tls_settings(authority: Authority, node: str) -> dict[str, Path]:
+    """Return the settings with which a node uses TLS for its clients and its peers."""
+    own = authority.node(node)
+    return {"tls_cert": own.cert, "tls_key": own.key, "peer_tls_ca": authority.cert}
+
+
 def _with_tls(stack: ExitStack, directory: Path) -> _ClusterVariant:
     authority = Authority(directory)
-
-    def settings(name: str) -> dict[str, Path]:
-        own = authority.node(name)
-        return {"tls_cert": own.cert, "tls_key": own.key, "peer_tls_ca": authority.cert}
-
-    cluster = stack.enter_context(fresh_cluster(settings=settings))
+    cluster = stack.enter_context(fresh_cluster(settings=partial(tls_settings, authority)))
     return _ClusterVariant(cluster, tls=Credentials(ca=str(authority.cert)).context())
 
 

@@ -4,23 +4,14 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 
-import click
 import pytest
-from click.testing import CliRunner
 
 from loadtests.bench import systems
 from loadtests.bench.many_keys import bulk, dead, interference, queue, scale
 from loadtests.fresh_cluster import fresh_cluster
+from tests.e2e.loadtests.tables import rows_of
 
 pytestmark = pytest.mark.cluster
-
-
-def rows_of(command: click.Command, arguments: str) -> list[list[str]]:
-    """Run a benchmark, and return the rows of its table without the headings."""
-    result = CliRunner().invoke(command, arguments, catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    _, _, *rows = (line.split("|")[1:-1] for line in result.output.splitlines() if line.startswith("|"))
-    return [[cell.strip() for cell in row] for row in rows]
 
 
 def test_each_benchmark_prints_its_table(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,114 @@
+"""Runs the benchmark: `python -m loadtests.bench.optimisations [NAME...]`."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import signal
+import statistics
+import sys
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import click
+
+import kvstore
+from kvstore.backends.credentials import Credentials
+from kvstore.tls.authority import Authority
+from loadtests.bench.client import FILL_BATCH, urls_of
+from loadtests.bench.many_keys.jobs import TIMEOUT_S
+from loadtests.bench.optimisations import patches
+from loadtests.bench.optimisations.workloads import WORKLOADS, Runner, Workload
+from loadtests.bench.security import tls_settings
+from loadtests.bench.systems import MeasuredSystem, kvstore_system
+from loadtests.bench.tables import start_markdown
+from loadtests.fresh_cluster import fresh_cluster
+
+WARM_UP_ROUNDS = 8
+"""These rounds are not counted. By default, they last until the nodes have flushed the keys of the set-up."""
+RESAMPLES = 2_000
+
+Rates = Sequence[Sequence[float]]
+"""For each pair of adjacent rounds, the calls per second with the optimisation and without it."""
+
+
+def gain_percent(rates: Rates) -> float:
+    """Compare the mean rates. A median would leave out work that comes in bursts, such as journal flushes."""
+    with_it, without_it = map(sum, zip(*rates, strict=True))
+    return 100 * (with_it / without_it - 1)
+
+
+def gain_interval(rates: Rates) -> tuple[float, float]:
+    """Return the 95% bootstrap interval of the gain."""
+    rng = random.Random(0)
+    gains = [gain_percent(rng.choices(rates, k=len(rates))) for _ in range(RESAMPLES)]
+    low, *_, high = statistics.quantiles(gains, n=40)
+    return low, high
+
+
+async def _alternate(
+    clusters: Sequence[tuple[str, MeasuredSystem]], workload: Workload, ca: Path | None, rounds: int, seconds: float
+) -> Rates:
+    """Run the workload on each cluster in turn. The patches apply to this process too, because it is the client."""
+
+    async def rate(name: str, runner: Runner) -> float:
+        with patches.turned_off(name):
+            return await runner.rate(seconds)
+
+    tls = Credentials(ca=str(ca)).context() if ca else None
+    async with AsyncExitStack() as stack:
+        runners = []
+        for name, system in clusters:
+            with patches.turned_off(name):
+                client = await stack.enter_async_context(kvstore.connect(urls_of(system), timeout=TIMEOUT_S))
+                runner = Runner(workload, system, client, tls)
+                await runner.set_up()
+            runners.append((name, runner))
+        rates = [[await rate(name, runner) for name, runner in runners] for _ in range(WARM_UP_ROUNDS + rounds)]
+    return rates[WARM_UP_ROUNDS:]
+
+
+def _measure(name: str, workload: Workload, rounds: int, seconds: float) -> Rates:
+    with TemporaryDirectory(prefix="kvstore-bench-") as directory, ExitStack() as stack:
+        authority = Authority(Path(directory)) if workload.uses_tls else None
+
+        @cache  # Both clusters share the certificates, which a second call would replace.
+        def settings(node: str) -> dict[str, object]:
+            small_cache = {"cache_bytes_max": "1MiB"} if workload.has_small_cache else {}
+            return {**small_cache, **(tls_settings(authority, node) if authority else {})}
+
+        clusters = []
+        for turned_off in (patches.CONTROL, name):
+            cluster = stack.enter_context(fresh_cluster(settings=settings, script=(patches.__file__, turned_off)))
+            clusters.append((turned_off, kvstore_system(cluster)))
+        return asyncio.run(_alternate(clusters, workload, authority.cert if authority else None, rounds, seconds))
+
+
+@click.command(context_settings={"show_default": True})
+@click.argument("names", nargs=-1, type=click.Choice(list(WORKLOADS)))
+@click.option("--rounds", type=click.IntRange(1), default=20, help="The number of rounds on each cluster.")
+@click.option("--seconds", type=click.FloatRange(0, min_open=True), default=0.4, help="The length of a round.")
+@click.option("--keys-max", type=click.IntRange(FILL_BATCH), help="Limit the keys of each workload, for a quick trial.")
+def main(names: tuple[str, ...], rounds: int, seconds: float, keys_max: int | None) -> None:
+    """Show how much each optimisation raises the rate of a workload. All are measured unless some are named."""
+    cases = [(name, workload) for name in names or WORKLOADS for workload in WORKLOADS[name]]
+    print_row = start_markdown(
+        "Calls per second with and without each optimisation. The control compares two identical clusters.",
+        ["optimisation", "workload", "callers", "with it", "without it", "gain %", "95% interval"],
+        [[name, workload.title] for name, workload in cases],
+    )
+    for name, workload in cases:
+        rates = _measure(name, replace(workload, keys=min(workload.keys, keys_max or workload.keys)), rounds, seconds)
+        means = [f"{statistics.mean(column):,.1f}" for column in zip(*rates, strict=True)]
+        low, high = gain_interval(rates)
+        gain = [f"{gain_percent(rates):z,.0f}", f"{low:z,.0f} to {high:z,.0f}"]
+        print_row([name, workload.title, str(workload.callers), *means, *gain])
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # This lets the clusters be stopped.
+    main()
