@@ -1,8 +1,7 @@
-"""Accepts the writes of a bulk job as a block, without reading the old values or evicting other keys from the cache.
+"""Accepts the writes of a bulk job as a block, without reading the old values.
 
-A plain write replaces a plain record completely, so the replica needs only the header of that record. The new states
-leave a full cache as soon as they are on disk, unless a request uses them. Every accept that the block does not grant
-is decided on its own afterwards, so a block never refuses anything.
+A plain write replaces a plain record completely, so the replica needs only the header of that record. Every accept that
+the block does not grant is decided on its own afterwards, so a block never refuses anything.
 """
 
 from __future__ import annotations

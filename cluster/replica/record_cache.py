@@ -118,31 +118,11 @@ class RecordCache:
         self._note_absent([key for key, entry in added.items() if entry.state.record is None])
         return added
 
-    def hold(self, states: Mapping[bytes, ReplicaState], ticket: int, positions: list[int]) -> dict[bytes, CacheEntry]:
-        """Cache the uncommitted states of uncached keys, and return the entries that the caller must pass to release().
-
-        The entries evict nothing, because they count as empty until they are written again or released.
-        """
-        entries = map(CacheEntry, states.values(), repeat(ticket), repeat(0), positions)
-        held = dict(zip(states, entries, strict=True))
-        self._entries.update(held)
-        return held
-
-    def release(self, held: Mapping[bytes, CacheEntry]) -> None:
-        """End the hold on entries whose states are now on disk.
-
-        If the cache is full, only the entries in use stay. The check counts each value as SMALL_VALUE_BYTES_MAX.
-        """
-        entries = self._entries
-        kept = {key: entry for key, entry in held.items() if entries.get(key) is entry}
-        if self.size_bytes + len(kept) * (ENTRY_OVERHEAD_BYTES + SMALL_VALUE_BYTES_MAX) > self._bytes_max:
-            for key, entry in list(kept.items()):
-                value = entry.state.record and entry.state.record.value
-                # Only an eviction notes a large value in its filter.
-                if not (entry.is_used or entry.size or len(value or b"") > SMALL_VALUE_BYTES_MAX):
-                    del entries[key], kept[key]
-        self._clock_queue.extend(kept)
-        self.update_sizes(kept)
+    def add_written(self, states: Mapping[bytes, ReplicaState], ticket: int, positions: list[int]) -> None:
+        """Cache the uncommitted states of uncached keys that are already in the key filter."""
+        sizes = list(map(_size, states, states.values()))
+        entries = map(CacheEntry, states.values(), repeat(ticket), sizes, positions)
+        self._insert(dict(zip(states, entries, strict=True)), sum(sizes))
 
     def uncached(self, keys: Iterable[bytes]) -> list[bytes]:
         return list(filterfalse(self._entries.__contains__, keys))
@@ -252,7 +232,7 @@ class RecordCache:
             else:
                 del entries[key]
                 excess -= entry.size
-                if (entry.size or _size(key, entry.state)) > ENTRY_OVERHEAD_BYTES + SMALL_VALUE_BYTES_MAX:
+                if entry.size > ENTRY_OVERHEAD_BYTES + SMALL_VALUE_BYTES_MAX:
                     self.large_values.add(entry.position)
                 skipped = 0
         self.size_bytes = self._bytes_max + excess

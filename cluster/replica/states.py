@@ -151,17 +151,14 @@ class KeyStates:
         self._exclude_all_from_purge(states)
         leaves = self.trees.replace_digests(zip(positions, old_digests, digests, strict=True))
         ticket = self.commits.put_all(states, leaves)
-        self.commits.on_durable(ticket, partial(self._release, self.cache.hold(states, ticket, positions)))
+        self.cache.add_written(states, ticket, positions)
         replaced = [
             Record(header.ballot, header.version, False, b"" if header.has_value else None) if header.ballot else None
             for header in headers
         ]
         self.on_accepted(list(zip(states, replaced, records, strict=True)), ticket)
-        return ticket
-
-    def _release(self, held: Mapping[bytes, CacheEntry]) -> None:
-        self.cache.release(held)
         self.shrink()
+        return ticket
 
     def store_displaced(self, key: bytes, record: Record, on_durable: Callable[[], None]) -> None:
         """Save a weak write that was not applied, so that it can be proposed again. Call `on_durable` once it is on

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -18,16 +19,8 @@ from tests.support.in_process_cluster import PARTITIONS, form_cluster, until
 KEYS = [b"block/%d" % number for number in range(6 * BLOCK_KEYS_MIN)]
 
 
-async def with_little_room():
-    """Return a cluster whose caches can hold all KEYS, but have no room to spare for a block."""
-    cluster = await form_cluster()
-    for node in cluster.nodes:
-        node.replica.states.cache._bytes_max = 1_000 * len(KEYS)
-    return cluster
-
-
-def block_of(ballot, value=b"new"):
-    return AcceptMany([Accept(key, Record(ballot, ballot, False, value), NONE) for key in KEYS])
+def block_of(ballot, value=b"new", keys=KEYS):
+    return AcceptMany([Accept(key, Record(ballot, ballot, False, value), NONE) for key in keys])
 
 
 def evict(node):
@@ -57,7 +50,7 @@ def note_changes(node):
 @pytest.mark.parametrize("seed", range(6))
 async def test_block_has_the_same_effect_as_single_accepts(seed):
     random = Random(seed)
-    cluster = await with_little_room()
+    cluster = await form_cluster()
     together, alone = cluster.nodes[1], cluster.nodes[2]
     changes = note_changes(together), note_changes(alone)
     ballots = list(cluster.nodes[0].ballots.next_ballots(100))
@@ -74,9 +67,11 @@ async def test_block_has_the_same_effect_as_single_accepts(seed):
             evict(node)
         sent = [Accept(key, random_record(random, random.choice(recent)), NONE) for key in random.sample(KEYS, 80)]
         replies = [await cluster.send(2, accept) for accept in sent]
-        reply = await cluster.send(1, AcceptMany(sent))
+        states = together.replica.states
+        with patch.object(states, "write_block", wraps=states.write_block) as write_block:
+            reply = await cluster.send(1, AcceptMany(sent))
         assert sorted(reply.skipped) == [index for index, one in enumerate(replies) if not isinstance(one, Accepted)]
-        assert len(together.replica.states.cache.uncached(accept.key for accept in sent)) >= BLOCK_KEYS_MIN
+        assert sum(len(call.args[0]) for call in write_block.call_args_list) >= BLOCK_KEYS_MIN
         directory = together.engine.directory
         assert directory.states == alone.engine.directory.states
         assert directory.displaced_writes == alone.engine.directory.displaced_writes
@@ -86,9 +81,10 @@ async def test_block_has_the_same_effect_as_single_accepts(seed):
 
 
 async def test_block_is_neither_acknowledged_nor_forgotten_before_it_is_on_disk():
-    cluster = await with_little_room()
+    cluster = await form_cluster()
     node = cluster.nodes[1]
     lower, ballot = cluster.nodes[0].ballots.next_ballots(2)
+    node.replica.states.cache._bytes_max = 0
     node.disk_ready.clear()
     replies = []
     node.on_request(block_of(ballot), 0, lambda _, reply: replies.append(reply), 0)
@@ -99,14 +95,14 @@ async def test_block_is_neither_acknowledged_nor_forgotten_before_it_is_on_disk(
     await until(lambda: len(replies) == 2)
     assert replies[0].skipped == []
     assert isinstance(replies[1], Refused)
-    assert node.replica.states.cache.uncached(KEYS) == KEYS[1:]
 
 
 async def test_request_that_arrives_while_the_headers_are_read_follows_the_block():
-    cluster = await with_little_room()
+    cluster = await form_cluster()
     node = cluster.nodes[1]
     first, second = cluster.nodes[0].ballots.next_ballots(2)
     await cluster.send(1, block_of(first, b"old"))
+    evict(node)
     replies = []
     node.on_request(block_of(second), 0, lambda _, reply: replies.append(reply), 0)
     node.on_request(ReadRecord(KEYS[0], value=True), 0, lambda _, reply: replies.append(reply), 0)
@@ -116,10 +112,11 @@ async def test_request_that_arrives_while_the_headers_are_read_follows_the_block
 
 
 async def test_snapshot_that_opens_while_the_headers_are_read_gets_the_old_values():
-    cluster = await with_little_room()
+    cluster = await form_cluster()
     node = cluster.nodes[1]
     first, second = cluster.nodes[0].ballots.next_ballots(2)
     await cluster.send(1, block_of(first, b"old"))
+    evict(node)
     replies = []
     saved = []
     node.on_request(block_of(second, None), 0, lambda _, reply: replies.append(reply), 0)
@@ -129,7 +126,7 @@ async def test_snapshot_that_opens_while_the_headers_are_read_gets_the_old_value
 
 
 async def test_late_block_prevents_a_purge_of_tombstones():
-    cluster = await with_little_room()
+    cluster = await form_cluster()
     barriers = cluster.nodes[1].replica.barriers
     late, watermark = cluster.nodes[0].ballots.next_ballots(2)
     partition = cluster.nodes[1].trees.partition_of(KEYS[0])
@@ -138,9 +135,13 @@ async def test_late_block_prevents_a_purge_of_tombstones():
     assert "arrived late" in barriers.failure_reason(partition, watermark)
 
 
-async def test_block_stays_in_a_cache_that_has_room():
+async def test_blocks_evict_older_entries_and_count_towards_the_cache_limit():
     cluster = await form_cluster()
     cache = cluster.nodes[1].replica.states.cache
-    await cluster.send(1, block_of(cluster.nodes[0].ballots.next_ballot()))
-    assert cache.uncached(KEYS) == []
-    assert cache.size_bytes == sum(entry.size for _, entry in cache.entries()) > 500 * len(KEYS)
+    cache._bytes_max = bytes_max = 2_000 * len(KEYS)
+    blocks = [[b"%d/%s" % (number, key) for key in KEYS] for number in range(6)]
+    for keys in blocks:
+        await cluster.send(1, block_of(cluster.nodes[0].ballots.next_ballot(), keys=keys))
+        assert cache.uncached(keys) == []
+        assert 500 * len(cache) < cache.size_bytes == sum(entry.size for _, entry in cache.entries()) <= bytes_max
+    assert cache.uncached(blocks[0]) == blocks[0]
