@@ -133,7 +133,7 @@ def test_unfenced_write_delete_or_expiry_keeps_the_fencing_token(
     assert clients[writer].get(key).status == 404
     check_fenced(clients, key, grants)
     assert clients[writer].put(key, b"other", consistency=level, ttl="200ms").status == 200
-    wait_until(lambda: clients["n1"].get(key).status == 404, "the value to expire")
+    wait_until(lambda: clients[writer].get(key).status == 404, "the value to expire")
     check_fenced(clients, key, grants)
 
 
