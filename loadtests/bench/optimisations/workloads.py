@@ -132,7 +132,7 @@ WORKLOADS = {
     "inline-reads": [_uncached("gets of uncached keys", Runner.get, callers=1)],
     "shared-rounds": [_PUTS],
     "block-accepts": [
-        _uncached("prefix deletes", Runner.delete_next_prefix, callers=1, keys=200_000, has_one_call_per_round=True),
+        Workload("prefix deletes", Runner.delete_next_prefix, callers=1, keys=600_000, has_one_call_per_round=True),
         _uncached("batches of uncached keys", Runner.batch, callers=8),
         _uncached("puts of uncached keys", Runner.put),
         _NEW_BATCHES,
