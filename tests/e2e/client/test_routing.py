@@ -260,8 +260,8 @@ async def test_routing_works_through_addresses_that_the_nodes_do_not_advertise(c
 
 
 @asynccontextmanager
-async def _tcp_proxies(urls: list[str]) -> AsyncIterator[list[str]]:
-    """Run a TCP proxy in front of each node, and yield the URLs of the proxies."""
+async def _tcp_proxies(urls: list[str], traffic: bytearray | None = None) -> AsyncIterator[list[str]]:
+    """Run a TCP proxy in front of each node, and yield the URLs of the proxies. They append all bytes to `traffic`."""
     servers: list[asyncio.Server] = []
     pumping: set[asyncio.Task[None]] = set()
 
@@ -269,6 +269,8 @@ async def _tcp_proxies(urls: list[str]) -> AsyncIterator[list[str]]:
         try:
             while data := await source.read(1 << 16):
                 target.write(data)
+                if traffic is not None:
+                    traffic.extend(data)
         except ConnectionError:
             pass
         finally:
@@ -295,25 +297,26 @@ async def _tcp_proxies(urls: list[str]) -> AsyncIterator[list[str]]:
 
 
 @pytest.mark.parametrize(("flags", "is_routed"), [([], True), (["--no-routing"], False)])
-def test_import_and_export_use_routing_unless_it_is_disabled(
+async def test_import_and_export_use_routing_unless_it_is_disabled(
     cluster3: ClusterHarness, tmp_path: Path, flags: list[str], is_routed: bool
 ) -> None:
-    """The first writes do not wait for the routing table, so they must be a small part of all writes."""
+    """Writes do not wait for the routing table, so the number of forwarded writes would depend on timing."""
     files = 5 * WRITES
     source = tmp_path / "source"
     target = tmp_path / "target"
     source.mkdir()
     for number in range(files):
         (source / f"{number}").write_text(f"{number}")
-    before = forwarded_writes(cluster3)
     prefix = f"import{len(flags)}/"
-    for command in (["import", str(source)], ["export", str(target)]):
-        subprocess.run(
-            kvstore_command(*command, "--prefix", prefix, "--endpoints", ",".join(cluster3.endpoints), *flags),
-            env=clean_environment(),
-            check=True,
-            capture_output=True,
-        )
+    traffic = bytearray()
+    async with _tcp_proxies(cluster3.endpoints, traffic) as urls:
+        for command in (["import", str(source)], ["export", str(target)]):
+            await asyncio.to_thread(
+                subprocess.run,
+                kvstore_command(*command, "--prefix", prefix, "--endpoints", ",".join(urls), *flags),
+                env=clean_environment(),
+                check=True,
+                capture_output=True,
+            )
     assert {path.name: path.read_text() for path in target.iterdir()} == {f"{n}": f"{n}" for n in range(files)}
-    forwarded = forwarded_writes(cluster3) - before
-    assert (forwarded < files / 3) == is_routed
+    assert (b"GET /v1/cluster " in traffic) == is_routed
