@@ -34,7 +34,7 @@ class Workload:
     has_node_down: bool = False
     uses_tls: bool = False
     has_one_call_per_round: bool = False
-    """True if the call uses up keys, which a faster machine would otherwise run out of."""
+    """True if each call deletes keys. With rounds of a fixed duration, a fast machine would run out of them."""
 
 
 class Runner(KvstoreJobs):

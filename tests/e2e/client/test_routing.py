@@ -297,10 +297,10 @@ async def _tcp_proxies(urls: list[str], traffic: bytearray | None = None) -> Asy
 
 
 @pytest.mark.parametrize(("flags", "is_routed"), [([], True), (["--no-routing"], False)])
-async def test_import_and_export_use_routing_unless_it_is_disabled(
+async def test_transfer_requests_the_routing_table_unless_routing_is_disabled(
     cluster3: ClusterHarness, tmp_path: Path, flags: list[str], is_routed: bool
 ) -> None:
-    """Writes do not wait for the routing table, so the number of forwarded writes would depend on timing."""
+    """Forwarded writes are not counted, because their number depends on how soon the routing table arrives."""
     files = 5 * WRITES
     source = tmp_path / "source"
     target = tmp_path / "target"
