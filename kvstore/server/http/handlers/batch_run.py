@@ -4,11 +4,15 @@ Operations on the same key run in the order of the request. Operations on differ
 limit. They are started with callbacks, like single requests, because a task and a future for each operation would cost
 more than the operation itself. Operations that start in the same event loop iteration share their messages to the
 replicas (see cluster/coordination/).
+
+An operation that is rejected for overload is retried here. A client cannot do that as it does for a single request: the
+later operations on the key would have run already, and the batch's idempotency key would replay the rejection.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
@@ -31,6 +35,7 @@ from kvstore.cluster.model.requests import (
     WriteOutcomes,
     WriteRequest,
 )
+from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission
@@ -69,6 +74,13 @@ REFILL_FRACTION = 0.5
 If each finished operation started the next one, operations would soon go out in small groups, and each group would need
 its own messages and commits.
 """
+RETRY_FRACTION = 0.7
+"""No retry starts after this fraction of the request's timeout, because it might end with an unknown outcome."""
+BACKOFF = BackoffSchedule(first_s=0.05, max_s=0.5, jitter=(0.5, 1.0))
+"""The pauses before rejected operations are retried.
+
+They ignore the wait that the rejection suggests, which is far too long just after a disk has stalled.
+"""
 
 Result = dict[str, ProblemField]
 KeyRequest = ReadRequest | WriteRequest
@@ -91,11 +103,12 @@ class BatchRun:
         request_id: str,
         caller: Caller,
         sizes: Mapping[bytes, int] | None = None,
+        retry_until_s: float = 0.0,
     ) -> None:
         """Prepare to run a batch.
 
         `sizes` maps each key to the size of its stored value. Pass it only if the values of all operations do not fit
-        into IN_FLIGHT_BYTES_MAX together.
+        into IN_FLIGHT_BYTES_MAX together. Rejections for overload are retried until the loop time `retry_until_s`.
         """
         self._sizes = sizes
         self._bytes_in_flight = 0
@@ -115,6 +128,10 @@ class BatchRun:
         """Operations that can start, because no earlier operation on their key is unfinished."""
         self._queued_by_key: dict[bytes, deque[IndexedRequest]] = {}
         """For each key, the operations that wait for an earlier operation on that key."""
+        self._rejected: list[IndexedRequest] = []
+        """Operations that wait for a retry. They still count as in flight, which slows the batch down."""
+        self._retry_until_s = retry_until_s
+        self._retry_delay_s = BACKOFF.first_s
         self._in_flight = 0
         self._in_flight_max = IN_FLIGHT_MAX
         self._starts_max = IN_FLIGHT_MAX
@@ -316,6 +333,22 @@ class BatchRun:
         except Exception as error:
             on_outcome(error)
 
+    def _schedule_retry(self, item: IndexedRequest) -> bool:
+        """Start a rejected operation again after a pause. Return False if no time is left for that."""
+        if not self._rejected:
+            retry_at_s = self._clock() + BACKOFF.with_jitter(self._retry_delay_s, random.uniform)
+            if retry_at_s > self._retry_until_s:
+                return False
+            asyncio.get_running_loop().call_at(retry_at_s, self._retry_rejected)
+            self._retry_delay_s = BACKOFF.next_delay_s(self._retry_delay_s)
+        self._rejected.append(item)
+        return True
+
+    def _retry_rejected(self) -> None:
+        group, self._rejected = self._rejected, []
+        if not self._finished.done():
+            self._start(group)
+
     def _on_outcome(self, item: IndexedRequest, outcome: Any) -> None:
         """Handle the end of an operation. `outcome` is the backend's outcome, or the exception that was raised."""
         self._record_outcomes((item,), ((0, outcome),))
@@ -334,6 +367,8 @@ class BatchRun:
             if is_over or results[index]:
                 if isinstance(outcome, Exception):
                     self._log_error(request, outcome)  # there is a result already, or the batch was cancelled
+                continue
+            if type(outcome) is NodeOverloaded and self._schedule_retry(group[position]):
                 continue
             is_reported = self._reports_versions or type(outcome) is not WriteOk
             results[index] = self._build_result(request, outcome) if is_reported else _DELETED
@@ -414,6 +449,7 @@ async def prepare_deletes(context: RequestContext, sizes: Mapping[bytes, int]) -
 
 
 def _new_run(context: RequestContext, sizes: Mapping[bytes, int], total_bytes: int, left_s: float) -> BatchRun:
-    fits_at_once = total_bytes <= IN_FLIGHT_BYTES_MAX
+    large_sizes = sizes if total_bytes > IN_FLIGHT_BYTES_MAX else None
+    retry_until_s = context.started_s + RETRY_FRACTION * context.params.timeout_s
     params = replace(context.params, timeout_s=left_s)
-    return BatchRun(context.service, params, context.request_id, context.caller, None if fits_at_once else sizes)
+    return BatchRun(context.service, params, context.request_id, context.caller, large_sizes, retry_until_s)

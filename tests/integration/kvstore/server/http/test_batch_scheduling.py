@@ -7,12 +7,13 @@ import contextlib
 import json
 from collections.abc import Callable
 from itertools import pairwise
+from math import inf
 from typing import Any
 
 import pytest
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadOk, Unknown, WriteOk, WriteOutcome, WriteRequest
+from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, Unknown, WriteOk, WriteOutcome, WriteRequest
 from kvstore.server.auth.keyring import AUTH_DISABLED
 from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.handlers import batch_run
@@ -40,7 +41,7 @@ def codes(results: list[dict[str, Any]]) -> list[Any]:
 
 def start_batch(node: HttpNode, *operations: Any, timeout_s: float = 5.0) -> asyncio.Task[list[dict[str, Any]]]:
     """Run a batch in a task, without an HTTP request."""
-    run = BatchRun(node.server.service, QueryParams(Level.STRONG, 1, 1, timeout_s), "id", AUTH_DISABLED)
+    run = BatchRun(node.server.service, QueryParams(Level.STRONG, 1, 1, timeout_s), "id", AUTH_DISABLED, None, inf)
     raw = parse_batch(json.dumps({"operations": operations}).encode())
     return asyncio.get_running_loop().create_task(run.results(raw))
 
@@ -155,6 +156,36 @@ async def test_operation_still_queued_at_the_deadline_is_not_started(
     assert all("timed out before this operation started" in result["detail"] for result in results[2:])
     assert [result["outcome"] for result in results[2:]] == ["not-applied", *["none"] * 10, "not-applied"]
     assert len(node.backend.requests) == 2
+
+
+# -- retries ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("level", ["strong", "weak"])
+async def test_operations_rejected_for_overload_are_retried_in_their_order(node: HttpNode, level: str) -> None:
+    node.backend.every_outcome = NodeOverloaded(retry_after_s=100.0)
+    operations = [put("a", "1"), {"op": "get", "key": "a"}, put("a", "2"), {"op": "get", "key": "b"}, put("b", "3")]
+    running = asyncio.create_task(post_batch(node, *operations, query=f"?timeout=1m&consistency={level}"))
+    await node.backend.wait_for_calls(4)
+    node.backend.every_outcome = None
+    results = (await running).json["results"]
+    assert codes(results) == [200, 200, 200, "not-found", 200]
+    assert results[1]["value"] == "1"
+    assert {key: record.value for key, record in node.records.items()} == {b"a": b"2", b"b": b"3"}
+
+
+async def test_only_the_rejected_write_is_repeated(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    outcomes = {b"a": [WRITTEN], b"b": [NodeOverloaded(1.0), WRITTEN], b"c": [Unknown(1, 0, (), None)]}
+    intercept_writes(node, monkeypatch, lambda request, on_outcome: on_outcome(outcomes[request.key].pop(0)))
+    response = await post_batch(node, *map(put, "abc"))
+    assert codes(response.json["results"]) == [200, 200, "outcome-unknown"]
+
+
+async def test_lasting_overload_ends_every_operation_as_not_applied(node: HttpNode) -> None:
+    node.backend.every_outcome = NodeOverloaded(1.0)
+    response = await post_batch(node, *(put(str(number % 200)) for number in range(300)), query="?timeout=300ms")
+    results = response.json["results"]
+    assert [(result["code"], result["outcome"]) for result in results] == [("overloaded", "not-applied")] * 300
 
 
 # -- ordering and exceptions -----------------------------------------------------------------------------------------
@@ -314,3 +345,16 @@ async def test_batch_cancelled_between_two_ticks_starts_no_more_operations(
     await run_ticks(10)
     assert running.cancelled()
     assert len(node.backend.requests) == so_far < 10
+
+
+async def test_cancelled_batch_does_not_retry(node: HttpNode) -> None:
+    node.backend.every_outcome = NodeOverloaded(1.0)
+    running = start_batch(node, put("a"))
+    await node.backend.wait_for_calls(1)
+    running.cancel()
+    node.backend.calls.clear()
+    later = start_batch(node, put("b"))
+    await node.backend.wait_for_calls(4)  # Three pauses of this batch outlast the pause of the cancelled one.
+    node.backend.every_outcome = None
+    await later
+    assert {request.key for request in node.backend.requests} == {b"b"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cluster.model.requests import TimedOut, Unknown
+from kvstore.cluster.model.requests import NodeOverloaded, TimedOut, Unknown
 from kvstore.server.http.handlers import batch_run, prefixes
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
@@ -50,6 +50,13 @@ async def test_failed_delete_ends_the_request_after_its_page(node: HttpNode, mon
     problem = (await node.request("DELETE", "/v1/kv?prefix=p/")).json
     assert (problem["code"], problem["deleted"]) == ("outcome-unknown", 9)
     assert await remaining_keys(node) == [KEYS[0], *KEYS[10:], "q"]
+
+
+async def test_delete_rejected_for_overload_is_retried(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.backend.next_outcome = NodeOverloaded(1.0)
+    monkeypatch.setattr(node.backend, "list", node.backend.real.list)
+    assert (await node.request("DELETE", "/v1/kv?prefix=p/&timeout=1m")).json == {"deleted": 25}
+    assert await remaining_keys(node) == ["q"]
 
 
 async def test_failed_listing_reports_that_nothing_was_deleted(node: HttpNode, node_without_quorum: HttpNode) -> None:
