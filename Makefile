@@ -162,7 +162,7 @@ bench-sites: $(VENV)/.develops
 bench-limits: $(VENV)/.develops
 	@$(BIN)/python -m loadtests.bench.rate_limits
 
-# Turns each optimisation off in turn and shows its gain, in about 18 minutes. NAMES="routing coalescing" selects some.
+# Turns each optimisation off in turn and shows its gain, in about 25 minutes. NAMES="routing coalescing" selects some.
 NAMES ?=
 bench-optimisations: $(VENV)/.develops
 	@$(BIN)/python -m loadtests.bench.optimisations $(NAMES)
