@@ -1,4 +1,4 @@
-"""Gives access to real threads and sockets, even if gevent or eventlet has monkey-patched the standard library."""
+"""Gives access to real threads, sockets and time, even if another library has monkey-patched the standard library."""
 
 from __future__ import annotations
 
@@ -6,8 +6,29 @@ import _socket
 import _thread
 import importlib
 import sys
+import time
 from collections.abc import Callable
+from importlib.machinery import BuiltinImporter, ModuleSpec
+from importlib.util import module_from_spec
 from typing import Any
+
+
+def _real_monotonic() -> Callable[[], float]:
+    """Return a built-in function that reads the same clock as time.monotonic(), but that is never mocked.
+
+    freezegun replaces every reference to the functions of `time`, so this one comes from a second instance of that
+    module. Some versions of time-machine patch the C function behind monotonic(), but not the one behind
+    perf_counter(). Both read the same clock, except on Windows before Python 3.13.
+    """
+    private_time = module_from_spec(ModuleSpec("time", BuiltinImporter))  # type: ignore[arg-type]
+    BuiltinImporter.exec_module(private_time)
+    is_same = time.get_clock_info("perf_counter").implementation == time.get_clock_info("monotonic").implementation
+    clock: Callable[[], float] = private_time.perf_counter if is_same else private_time.monotonic
+    return clock
+
+
+monotonic = _real_monotonic()
+"""The client's clock for timeouts and leases, in seconds. freezegun and time-machine cannot stop or move it."""
 
 
 class NativeSocket(_socket.socket):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from typing import Protocol
 
+from kvstore.storage.unpatched import monotonic
+
 
 class Clock(Protocol):
     """A source of wall time, which can jump, and monotonic time, which never goes back but is unrelated to the date."""
@@ -20,4 +22,4 @@ class SystemClock:
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
-    monotonic_s = staticmethod(time.monotonic)
+    monotonic_s = staticmethod(monotonic)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 import weakref
 from functools import partial
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
@@ -38,6 +37,7 @@ from kvstore.client.registration import AsyncRegistration
 from kvstore.client.session import AsyncSession
 from kvstore.client.watches.watch import AsyncWatch
 from kvstore.errors import BadRequest
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import (
     Consistency,
     Data,
@@ -61,7 +61,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     `KvstoreError`, whose class tells whether the data may have changed.
     """
 
-    def __init__(self, store: Store, *, consistency: Consistency | None = None, clock: Clock = time.monotonic) -> None:
+    def __init__(self, store: Store, *, consistency: Consistency | None = None, clock: Clock = monotonic) -> None:
         """Wrap a backend. Applications call `connect_async()` or `open_async()` instead.
 
         Args:

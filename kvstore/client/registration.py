@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from contextlib import suppress
 from typing import Self
 
@@ -20,6 +19,7 @@ from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
 from kvstore.client.locks.sync_locks import RunOnLoop
 from kvstore.errors import BadRequest, ConditionFailed, KvstoreError, NotApplied, OutcomeUnknown
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import Delete, Get, Put
 
 TTL_S_MIN = 1.0
@@ -65,7 +65,7 @@ class AsyncRegistration:
     @property
     def is_registered(self) -> bool:
         """True if the last renewal found this registration's key or wrote it again, and the TTL has not ended since."""
-        return self in self._started and self._version is not None and time.monotonic() < self._written_s + self._ttl_s
+        return self in self._started and self._version is not None and monotonic() < self._written_s + self._ttl_s
 
     async def start(self) -> None:
         """Write the key, replacing any existing value, and renew it in the background until `close()`.
@@ -137,11 +137,11 @@ class AsyncRegistration:
     async def _keep_alive(self, store: Store) -> None:
         interval_s = self._ttl_s * RENEW_AFTER
         options = CallOptions("strong", timeout_s=min(store.timeout_s, max(2 * interval_s, 2 * TTL_S_MIN)))
-        pause_s = self._written_s + interval_s - time.monotonic()
+        pause_s = self._written_s + interval_s - monotonic()
         was_registered = True
         while self in self._started:
             await asyncio.sleep(pause_s)
-            began_s = time.monotonic()
+            began_s = monotonic()
             try:
                 await self._renew(store, options)
             except Exception as error:
@@ -149,7 +149,7 @@ class AsyncRegistration:
                 pause_s = min(self._ttl_s * RETRY_AFTER, RETRY_S_MAX)
             else:
                 problem = "another client has overwritten it"
-                pause_s = began_s + interval_s - time.monotonic()
+                pause_s = began_s + interval_s - monotonic()
             if self.is_registered and not was_registered:
                 log.warning("the key %r is registered again", self.key)
             elif was_registered and not self.is_registered:
@@ -181,7 +181,7 @@ class AsyncRegistration:
         return True
 
     async def _write(self, store: Store, put: Put, options: CallOptions) -> None:
-        sent_s = time.monotonic()
+        sent_s = monotonic()
         was_unconfirmed = self._is_unconfirmed
         self._is_unconfirmed = True
         try:

@@ -15,7 +15,6 @@ import math
 import os
 import pickle
 import re
-import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
@@ -29,6 +28,7 @@ from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.operations import DIGITS_MAX
 from kvstore.integrations.connection import Connection
+from kvstore.storage.unpatched import monotonic
 
 try:
     from asgiref.sync import sync_to_async
@@ -313,11 +313,11 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
     def _try_with_quorum(self, write: Callable[[float], bool]) -> bool | None:
         """Call a conditional write with a short timeout. Return its result, or None if there seems to be no quorum."""
-        if time.monotonic() >= self._no_quorum_until_s:
+        if monotonic() >= self._no_quorum_until_s:
             try:
                 return write(QUORUM_WAIT_S)
             except (kvstore.Unavailable, kvstore.OutcomeUnknown, kvstore.NoNodeReachable):
-                self._no_quorum_until_s = time.monotonic() + QUORUM_RECHECK_S
+                self._no_quorum_until_s = monotonic() + QUORUM_RECHECK_S
         return None
 
     def _put(self, key: Any, stored_key: str, data: bytes, ttl: float | None) -> bool:

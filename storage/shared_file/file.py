@@ -12,7 +12,6 @@ import math
 import os
 import sqlite3
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -32,7 +31,7 @@ from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction
 from kvstore.storage.sqlite.errors import MALFORMED_CODES
 from kvstore.storage.sqlite.pragmas import apply_settings
 from kvstore.storage.sqlite.rows import decode_text
-from kvstore.storage.unpatched import NativeRLock, unpatched
+from kvstore.storage.unpatched import NativeRLock, monotonic, unpatched
 
 T = TypeVar("T")
 Transaction = TypeVar("Transaction", bound=ReadTransaction)
@@ -312,7 +311,7 @@ class SharedFile:
 
         SQLite admits no new readers while a commit waits, so a stream of short reads cannot starve the commit.
         """
-        deadline_s = time.monotonic() + schema.COMMIT_WAIT_S
+        deadline_s = monotonic() + schema.COMMIT_WAIT_S
         while True:
             try:
                 transaction.commit_state = CommitState.UNKNOWN
@@ -332,7 +331,7 @@ class SharedFile:
                         "not survive a crash. Read the data before you retry, and check the disk."
                     ) from error
                 transaction.commit_state = CommitState.NOT_APPLIED
-                if time.monotonic() > deadline_s:
+                if monotonic() > deadline_s:
                     raise FileBusy(
                         f"File locked: another process is reading {self.path} and blocks all writes. It is probably a "
                         "tool with an open transaction, such as the sqlite3 shell or DB Browser. Nothing was written."

@@ -11,7 +11,6 @@ A write that was left without one asks its transaction how far the commit got, a
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -21,7 +20,7 @@ from kvstore.storage.engine import CommitFailed, StorageError
 from kvstore.storage.shared_file.errors import FileBusy, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.transaction import CommitState, WriteTransaction
-from kvstore.storage.unpatched import NativeRLock, native_lock
+from kvstore.storage.unpatched import NativeRLock, monotonic, native_lock
 
 T = TypeVar("T")
 
@@ -87,12 +86,12 @@ class WriteQueue:
     def commit(self, write: QueuedWrite[T], deadline_s: float) -> T:
         """Block until a queued write is committed. Return the result or raise the error that it would have alone.
 
-        Raise FileBusy if the write has not started by the deadline, which is a value of time.monotonic().
+        Raise FileBusy if the write has not started by the deadline, which is a value of monotonic().
         """
         while not write.is_done:
             if not self._try_to_lead(write, deadline_s):
                 write.wakeup.acquire(timeout=FOLLOWER_CHECK_S)
-                if time.monotonic() >= deadline_s and self.withdraw(write):
+                if monotonic() >= deadline_s and self.withdraw(write):
                     raise busy_in_this_process()
         if write.error is not None:
             raise write.error
@@ -108,7 +107,7 @@ class WriteQueue:
                 raise busy_in_this_process()
             _settle(write)
             if not write.is_done:
-                self._commit_group(write, deadline_s - time.monotonic())
+                self._commit_group(write, deadline_s - monotonic())
             return True
         finally:
             try:
@@ -140,7 +139,7 @@ class WriteQueue:
 
     def _run_group(self, group: list[QueuedWrite[Any]], file: WriteTransaction) -> None:
         """Run the first write of a transaction. Unless it is being retried, also run the other queued writes."""
-        deadline_s = time.monotonic() + GROUP_S_MAX
+        deadline_s = monotonic() + GROUP_S_MAX
         first = group[0]
         is_retry = first.transaction is not None
         first.transaction = file
@@ -149,7 +148,7 @@ class WriteQueue:
         first.has_changes = file.is_dirty
         while not is_retry and (waiting := list(self._waiting)):
             for write in waiting:
-                if len(group) >= GROUP_WRITES_MAX or time.monotonic() >= deadline_s:
+                if len(group) >= GROUP_WRITES_MAX or monotonic() >= deadline_s:
                     return
                 self._waiting.pop(write, None)
                 if write.claim():

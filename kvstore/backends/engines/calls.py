@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from kvstore.errors import (
     ReadTimedOut,
     Unavailable,
 )
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import Receipt
 
 T = TypeVar("T")
@@ -71,14 +71,14 @@ class EngineCall:
 
     def reset_deadline(self) -> None:
         """Start the call's timeout from now, and reset the backoff."""
-        self._deadline_s = time.monotonic() + self.timeout_s
+        self._deadline_s = monotonic() + self.timeout_s
         self._attempt_timeout_s = min(ATTEMPT_TIMEOUT_S, self.timeout_s / 2)
         self._pause_s = BACKOFF.first_s
 
     @property
     def remaining_s(self) -> float:
         """The number of seconds until the call's deadline."""
-        return self._deadline_s - time.monotonic()
+        return self._deadline_s - monotonic()
 
     @property
     def clock_offset_ms(self) -> int:

@@ -8,7 +8,6 @@ space.
 from __future__ import annotations
 
 import heapq
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -24,6 +23,7 @@ from kvstore.backends.engines.layout import DELETED, EXPIRED, METADATA, ValueMet
 from kvstore.backends.events import Event
 from kvstore.errors import DiskFull, NotAllowed, TooLarge
 from kvstore.storage.ballot import version_text
+from kvstore.storage.unpatched import monotonic
 
 GRACE_MS = 1_500
 """A watch gives the engine this long to delete an expired key before it reports the expiry itself."""
@@ -111,7 +111,7 @@ class ExpiryTracker:
         `position` is the revision up to which the watch has reported all changes, and `event_id` resumes the watch from
         that revision.
         """
-        if time.monotonic() < self._next_poll_s:
+        if monotonic() < self._next_poll_s:
             return []
         due_ms = self._call.now_ms() - GRACE_MS
         await self._scan(due_ms)
@@ -124,7 +124,7 @@ class ExpiryTracker:
             del self._pending[key]
         expired = {key: revision for key, revision in sorted(stored.items()) if revision == due[key]}
         self._reported |= expired
-        self._next_poll_s = time.monotonic() + POLL_S
+        self._next_poll_s = monotonic() + POLL_S
         return [Event(key.decode(), "expire", version_text(at), None, event_id) for key, at in expired.items()]
 
     async def _current_revision(self, key: bytes) -> int:
@@ -136,8 +136,8 @@ class ExpiryTracker:
             self._scan_from = self._first
             self._rescan_at_ms = inf
         call = self._call
-        stop_s = time.monotonic() + SCAN_S
-        while self._scan_from is not None and time.monotonic() < stop_s:
+        stop_s = monotonic() + SCAN_S
+        while self._scan_from is not None and monotonic() < stop_s:
             try:
                 found = await call.retry(call.engine.scan, self._scan_from, self._end, LIST_LIMIT_MAX)
             except NotAllowed:  # This user may not read metadata, so its watch relies on the leases alone.

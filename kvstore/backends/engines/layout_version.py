@@ -6,7 +6,6 @@ A store without the version key has version 1, because the first release did not
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 
 import msgspec
@@ -14,6 +13,7 @@ import msgspec
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Engine, Write
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
+from kvstore.storage.unpatched import monotonic
 
 VERSION = 1
 """The only layout version that this release reads and writes."""
@@ -35,7 +35,7 @@ class LayoutVersion:
     @property
     def needs_check(self) -> bool:
         """True if the layout version has never been checked, or the last check is too old."""
-        return time.monotonic() >= self._valid_until_s
+        return monotonic() >= self._valid_until_s
 
     async def check(self, engine: Engine) -> None:
         """Raise Unsupported if the store has a layout that this release does not know."""
@@ -49,7 +49,7 @@ class LayoutVersion:
                     f"but this release of kvstore supports only version {VERSION}. Nothing was done. Upgrade kvstore.",
                     feature="layout-version",
                 )
-        self._valid_until_s = time.monotonic() + RECHECK_S
+        self._valid_until_s = monotonic() + RECHECK_S
 
     async def record(self, engine: Engine, timeout_s: float) -> None:
         """Store the version of the key layout in the engine, if it is not stored yet.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial
@@ -14,6 +13,7 @@ from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.errors import Unsupported
+from kvstore.storage.unpatched import monotonic
 
 RECORD_LEASE_REUSE_S = 10.0
 """The time for which new idempotency records are attached to the same lease.
@@ -70,7 +70,7 @@ class LeaseCache:
     async def for_idempotency_record(self, call: EngineCall) -> int:
         """Return the id of a lease that lasts at least as long as an idempotency record must be kept."""
         self._shared_uses += 1
-        if (now_s := time.monotonic()) >= self._shared_until_s or self._shared_uses > LEASE_KEYS_MAX:
+        if (now_s := monotonic()) >= self._shared_until_s or self._shared_uses > LEASE_KEYS_MAX:
             self._shared_uses = 1  # Concurrent writes keep using a full lease until the new one is granted.
             lease = await call.retry(call.engine.lease, OUTCOME_RETENTION_MS / 1000 + RECORD_LEASE_REUSE_S)
             self._shared = lease.id
@@ -87,7 +87,7 @@ class _LeasePool:
     """Shared leases for values, grouped by the second in which each lease ends."""
 
     def __init__(self) -> None:
-        self._created_s = time.monotonic()
+        self._created_s = monotonic()
         self._created_wall_s = wall_ms() / 1000
         self._key_counts: Counter[int] = Counter()
         self._leases: dict[tuple[int, int], int] = {}
@@ -95,12 +95,12 @@ class _LeasePool:
     @property
     def is_stale(self) -> bool:
         """True if the pool is too old, or if this machine was suspended while the leases kept counting down."""
-        age_s = time.monotonic() - self._created_s
+        age_s = monotonic() - self._created_s
         return age_s > POOL_S or wall_ms() / 1000 - self._created_wall_s > age_s + 1
 
     async def leases(self, call: EngineCall, ttls_s: Mapping[bytes, float]) -> dict[bytes, int]:
         """Return, for each key, the id of a shared lease that lasts at least the key's TTL."""
-        now_s = time.monotonic()
+        now_s = monotonic()
         buckets = {key: self._assign_bucket(math.ceil(now_s + ttl_s)) for key, ttl_s in ttls_s.items()}
 
         async def grant(bucket: tuple[int, int]) -> None:

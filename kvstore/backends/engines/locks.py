@@ -8,7 +8,6 @@ the first waiter in the queue may take the lock.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Collection, Iterable
 from contextlib import aclosing, suppress
@@ -25,6 +24,7 @@ from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire, after_break
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import Holder, LockInfo
 
 WAITER_LEASE_S = 4.0
@@ -110,7 +110,7 @@ class EngineLockWaiter:
         self._engine = call.engine
         self._name = name
         self._request = request
-        self._deadline_s = time.monotonic() + wait_s
+        self._deadline_s = monotonic() + wait_s
         self._state_key = layout.lock_key(name)
         self._claim_key = layout.lock_key(name, request.token)
         self._leases: deque[int] = deque(maxlen=LEASES_MAX)
@@ -159,7 +159,7 @@ class EngineLockWaiter:
 
     @property
     def _remaining_s(self) -> float:
-        return self._deadline_s - time.monotonic()
+        return self._deadline_s - monotonic()
 
     async def _step(self) -> LockGrant | LockHeld | None:
         """Read the lock, and then take it, join its queue, or wait for a change. Return None if the wait continues."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
@@ -23,7 +22,7 @@ from kvstore.storage.shared_file.errors import FileBusy, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.group_commit import QueuedWrite, WriteQueue
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
-from kvstore.storage.unpatched import is_patched
+from kvstore.storage.unpatched import is_patched, monotonic
 
 T = TypeVar("T")
 
@@ -111,7 +110,7 @@ class TransactionRunner:
     async def _write_once(self, work: Callable[[WriteTransaction], T], timeout_s: float) -> T:
         queue = self._current_state().writes
         write = QueuedWrite(work)
-        commit = partial(queue.commit, write, time.monotonic() + timeout_s)
+        commit = partial(queue.commit, write, monotonic() + timeout_s)
         try:
             queue.add(write)
             if not waits.is_blocking():

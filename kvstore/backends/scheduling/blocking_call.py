@@ -21,7 +21,7 @@ from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
 from kvstore.errors import KvstoreError, OutcomeUnknown
-from kvstore.storage.unpatched import is_patched
+from kvstore.storage.unpatched import is_patched, monotonic
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ def _wait_for_sockets(events_by_fd: Mapping[int, int], deadline_s: float) -> Col
 
     The functions of `select` and `time` are looked up each time, because a server may monkey-patch them late.
     """
-    left_s = deadline_s - time.monotonic()
+    left_s = deadline_s - monotonic()
     timeout_s = WAIT_SLICE_S if left_s > WAIT_SLICE_S else left_s if left_s > 0 else 0.0
     if not events_by_fd:
         if timeout_s > 0 or is_patched():
@@ -174,7 +174,7 @@ class BlockingCall:
         ready = _wait_for_sockets(events_by_fd, first_deadline_s)
         for task in waiting:
             deadline_s, fd, _, _ = task.condition
-            if not task.is_done and (fd in ready or deadline_s <= time.monotonic()):
+            if not task.is_done and (fd in ready or deadline_s <= monotonic()):
                 self._step(task, fd in ready)
 
     def _step(self, task: BlockingTask, is_ready: bool) -> None:

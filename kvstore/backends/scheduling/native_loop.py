@@ -14,12 +14,15 @@ from typing import Any
 
 from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE
 from kvstore.backends.scheduling.threads import WorkerThread
-from kvstore.storage.unpatched import is_patched, unpatched
+from kvstore.storage.unpatched import is_patched, monotonic, unpatched
 
 
 class NativeEventLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         super().__init__(_UnpatchedSelector() if is_patched() and hasattr(select, "POLLIN") else None)
+
+    def time(self) -> float:
+        return monotonic()
 
     async def getaddrinfo(  # type: ignore[override]
         self, host: str | None, port: int | None, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from kvstore.backends.scheduling.blocking_call import WAIT_SLICE_S
-from kvstore.storage.unpatched import is_patched, is_patched_by_gevent, native_lock, unpatched
+from kvstore.storage.unpatched import is_patched, is_patched_by_gevent, monotonic, native_lock, unpatched
 
 T = TypeVar("T")
 
@@ -53,9 +53,9 @@ def let_threads_fall_asleep() -> None:
     If a thread is waiting for the interpreter lock during such a fork, the child hangs once it starts a thread.
     """
     others = [task for task in Path("/proc/self/task").glob("*") if task.name != str(threading.get_native_id())]
-    deadline_s = time.monotonic() + SLEEP_WAIT_S_MAX
+    deadline_s = monotonic() + SLEEP_WAIT_S_MAX
     quiet_checks = 0
-    while quiet_checks < 2 and time.monotonic() < deadline_s:  # One check can miss a thread that wakes another.
+    while quiet_checks < 2 and monotonic() < deadline_s:  # One check can miss a thread that wakes another.
         time.sleep(POLL_S)
         quiet_checks = quiet_checks + 1 if all(map(_is_asleep, others)) else 0
 
@@ -82,9 +82,9 @@ class Event:
 
     def wait(self, timeout_s: float = math.inf) -> None:
         """Block this thread or greenlet until the event is set or the timeout has passed."""
-        began_s = time.monotonic()
+        began_s = monotonic()
         block = self._blocking_function(began_s)
-        while not self.is_set and (left_s := began_s + timeout_s - time.monotonic()) > 0:
+        while not self.is_set and (left_s := began_s + timeout_s - monotonic()) > 0:
             block(min(left_s, WAIT_SLICE_S))
         if _is_uwsgi_master():
             let_threads_fall_asleep()
@@ -96,7 +96,7 @@ class Event:
             self._wakers.append(partial(import_module("gevent").get_hub().loop.run_callback_threadsafe, event.set))
             return cast("Callable[[float], object]", event.wait)
         if is_patched():  # eventlet has no way for another thread to wake a greenlet.
-            return lambda seconds: time.sleep(min(seconds, POLL_S + (time.monotonic() - began_s) / 10, POLL_S_MAX))
+            return lambda seconds: time.sleep(min(seconds, POLL_S + (monotonic() - began_s) / 10, POLL_S_MAX))
         lock = native_lock()
         lock.acquire()
         self._wakers.append(lock.release)

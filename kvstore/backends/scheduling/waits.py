@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-import time
 from collections.abc import Collection, Coroutine, Iterable
 from typing import Any, Protocol, TypeVar, cast
 
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
+from kvstore.storage.unpatched import monotonic
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -42,7 +42,7 @@ def caller() -> object:
 
 def now_s() -> float:
     """Return the monotonic time by which sleep() and wait() measure their seconds."""
-    return time.monotonic() if is_blocking() else asyncio.get_running_loop().time()
+    return monotonic() if is_blocking() else asyncio.get_running_loop().time()
 
 
 def start(work: Coroutine[Any, Any, T], *, outlives_call: bool = False) -> Task[T]:
@@ -65,13 +65,13 @@ def new_signal() -> Signal:
 
 async def sleep(seconds: float) -> None:
     """Pause the running task. With 0 seconds, only let other tasks or greenlets run."""
-    await (suspend(time.monotonic() + seconds) if is_blocking() else asyncio.sleep(seconds))
+    await (suspend(monotonic() + seconds) if is_blocking() else asyncio.sleep(seconds))
 
 
 async def wait(tasks: Collection[Task[Any]], timeout_s: float | None = None) -> None:
     """Wait until one of the tasks is done or the timeout has passed. The wait never cancels a task."""
     if is_blocking():
-        deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        deadline_s = math.inf if timeout_s is None else monotonic() + timeout_s
         await suspend(deadline_s, awaited=cast("Collection[BlockingTask]", tasks))
     else:
         futures = cast("Collection[asyncio.Future[Any]]", tasks)

@@ -16,7 +16,6 @@ import logging
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,6 +24,7 @@ from typing import Any, Self, TypeVar
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import Fence, LockLease
 
 DISCARD_TIMEOUT_S = 1.0
@@ -92,7 +92,7 @@ class AsyncLeaseHolder:
         ttl_s: float,
         wait_s: float | None,
         permits: int = 1,
-        clock: Clock = time.monotonic,
+        clock: Clock = monotonic,
     ) -> None:
         """Create an object that does not hold the lock yet.
 

@@ -14,11 +14,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Callable
 
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import LockLease
 
 RENEW_AFTER = 1 / 3
@@ -36,7 +36,7 @@ class LeaseRenewer:
     """Tracks when one lease expires, and renews it in a background task between start() and stop()."""
 
     def __init__(
-        self, store: Store, lease: LockLease, sent_s: float, on_lost: Callable[[], None], clock: Clock = time.monotonic
+        self, store: Store, lease: LockLease, sent_s: float, on_lost: Callable[[], None], clock: Clock = monotonic
     ) -> None:
         """Track a lease whose request was sent at the time `sent_s`. The renewal task calls `on_lost` at most once."""
         self.lease = lease

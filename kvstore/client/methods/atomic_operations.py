@@ -5,7 +5,6 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable
 from typing import Any, Unpack, overload
 
@@ -20,6 +19,7 @@ from kvstore.backends.arguments import (
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import TxnOptions
 from kvstore.errors import Exists, NotFound
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import (
     Append,
     AtomicUpdate,
@@ -221,12 +221,12 @@ class AsyncAtomicOperations(ClientBase):
         # Concurrent transactions on one key conflict, whereas concurrent touches share a round. A transaction is
         # therefore used only if the read shows that another client has changed the expiry after the touch.
         ttl_s = optional(to_seconds, "ttl", ttl)
-        began_s = time.monotonic()
+        began_s = monotonic()
         if not await self.touch(key, ttl_s, fence=fence, timeout=timeout):
             return None
         options = self._call_options("strong", timeout)
         found = await (await self._open_store()).read(normalize_operation(Get(key, fence)), options)
-        if found is not None and not _has_ttl(found, ttl_s, time.monotonic() - began_s):
+        if found is not None and not _has_ttl(found, ttl_s, monotonic() - began_s):
             try:
                 found = (await self.txn([Touch(key, ttl_s, fence=fence), Get(key, fence)], timeout=timeout))[1]
             except NotFound:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
-
 from msgspec.structs import replace
 
 from kvstore.backends.store import CallOptions, Store
 from kvstore.errors import ValueMismatch, VersionMismatch
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import Compare, Delete, Get, Put, Written
 
 MIN_TIMEOUT_S = 0.001
@@ -25,7 +24,7 @@ async def compare_and_write(store: Store, write: Put | Delete, expected: bytes, 
 
 async def write_if_value_equals(store: Store, write: Put | Delete, expected: bytes, options: CallOptions) -> Written:
     """Read and compare the value, then write if the version is unchanged. Raise VersionMismatch on a mismatch."""
-    now_s = time.monotonic
+    now_s = monotonic
     deadline_s = now_s() + (store.timeout_s if options.timeout_s is None else options.timeout_s)
     while True:
         found = await store.read(Get(write.key), replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S)))

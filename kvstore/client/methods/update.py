@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from kvstore.backends.arguments import to_seconds
 from kvstore.errors import OutcomeUnknown, VersionMismatch
+from kvstore.storage.unpatched import monotonic
 from kvstore.values import Data, Duration, Value
 
 UpdateFunction = Callable[[Value | None], Data | None]
@@ -21,13 +21,13 @@ class UpdateAttempts:
 
     def __init__(self, timeout: Duration) -> None:
         self._timeout_s = to_seconds("timeout", timeout)
-        self._end_s = time.monotonic() + self._timeout_s
+        self._end_s = monotonic() + self._timeout_s
         self._count = 0
 
     def record_conflict(self, error: VersionMismatch) -> None:
         """Record that another client wrote the key first. Raise VersionMismatch if the update's timeout has expired."""
         self._count += 1
-        if time.monotonic() >= self._end_s:
+        if monotonic() >= self._end_s:
             tried = "once" if self._count == 1 else f"{self._count} times"
             detail = (
                 f"Update timed out: it was tried {tried} in {self._timeout_s:g} s, and another client always wrote "

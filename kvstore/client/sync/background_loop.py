@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -21,7 +20,7 @@ from typing import Any, Generic, TypeVar
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, closed_during_call
 from kvstore.backends.scheduling.native_loop import NativeEventLoop
 from kvstore.backends.scheduling.threads import Event, start_thread
-from kvstore.storage.unpatched import is_patched, native_lock
+from kvstore.storage.unpatched import is_patched, monotonic, native_lock
 
 Result = TypeVar("Result")
 Work = Callable[[], Coroutine[Any, Any, Result]]
@@ -207,10 +206,10 @@ def _this_process() -> _Process:
 def _close_all() -> None:
     process = _this_process()
     if (thread := process.thread) is not None:
-        deadline_s = time.monotonic() + EXIT_TIMEOUT_S
+        deadline_s = monotonic() + EXIT_TIMEOUT_S
         for closing in [client.start_closing() for client in list(thread.tasks)]:
             if closing is not None:
-                closing.ended.wait(deadline_s - time.monotonic())
+                closing.ended.wait(deadline_s - monotonic())
         if thread is not process.thread:
             thread.stopped.wait(EXIT_TIMEOUT_S)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable
 from typing import TypeVar
 
 from kvstore.errors import KvstoreError, Unavailable
+from kvstore.storage.unpatched import monotonic
 
 T = TypeVar("T")
 
@@ -33,13 +33,13 @@ class Outage:
     def duration_s(self) -> float | None:
         """The seconds since the outage was noticed, or None while the watch is connected."""
         began_s = self._began_s
-        return None if began_s is None else time.monotonic() - began_s
+        return None if began_s is None else monotonic() - began_s
 
     def failed(self, error: KvstoreError) -> None:
         """Record a failed attempt to reach the store. The first one starts an outage."""
         self._error = error
         if self._began_s is None:
-            self._began_s = time.monotonic()
+            self._began_s = monotonic()
             self._warning = asyncio.get_running_loop().call_later(WARN_AFTER_S, self._warn)
 
     def succeeded(self) -> None:

@@ -8,13 +8,13 @@ a dead node nor gives up on a busy one.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from kvstore.backends.scheduling import waits
+from kvstore.storage.unpatched import monotonic
 
 T = TypeVar("T")
 
@@ -73,7 +73,7 @@ class LivenessProbe:
     def __init__(self, send_probe: SendProbe) -> None:
         self._nodes: defaultdict[str, _NodeLiveness] = defaultdict(_NodeLiveness)
         self._send_probe = send_probe
-        self._now_s: Callable[[], float] = time.monotonic
+        self._now_s: Callable[[], float] = monotonic
         self._shared_probes: dict[str, waits.Task[str | None]] = {}
         self._is_closed = False
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
@@ -27,6 +26,7 @@ from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
+from kvstore.storage.unpatched import monotonic
 
 if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one request does not need it.
     from kvstore.backends.cluster.pool.known_members import KnownMembers
@@ -71,7 +71,7 @@ class NodePool:
         self._routing = routing
         self._router = self._new_router()
         self._pid = os.getpid()
-        self.now_s: Callable[[], float] = time.monotonic
+        self.now_s: Callable[[], float] = monotonic
         """The clock of all deadlines. Once the pool is open on an event loop, it is that loop's clock."""
         self.liveness = LivenessProbe(self._probe)
         self.ids = RequestIds()

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context
@@ -32,6 +31,7 @@ from kvstore.backends.cluster.routing.round_trips import RoundTrips
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview
 from kvstore.backends.scheduling import waits
+from kvstore.storage.unpatched import monotonic
 
 T = TypeVar("T")
 
@@ -78,7 +78,7 @@ class Router:
     ) -> None:
         self._endpoints = endpoints
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._now_s: Callable[[], float] = time.monotonic
+        self._now_s: Callable[[], float] = monotonic
         self._is_closed = False
         self._load_balancers: set[str] = set()
         """The endpoints that appear to be load balancers, because several different nodes have responded through them.

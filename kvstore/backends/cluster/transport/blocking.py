@@ -7,7 +7,6 @@ a connection whose exchange was interrupted is never used again.
 from __future__ import annotations
 
 import ssl
-import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
@@ -26,6 +25,7 @@ from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, READABLE, WRITABLE, suspend
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.storage.interruptions import raise_if_interruption
+from kvstore.storage.unpatched import monotonic
 
 IDLE_CONNECTIONS_MAX = 32
 """The most idle connections to all endpoints that a client keeps when it opens another connection.
@@ -110,7 +110,7 @@ class BlockingTransport(SmallClient[BlockingConnection]):
         addresses = self._resolver.addresses_of(endpoint)
         context = self._credentials.context() if endpoint.startswith("https:") else None
         handshakes = self._handshakes[endpoint]
-        began_s = now_s = time.monotonic()
+        began_s = now_s = monotonic()
         until_s = min(deadline_s, began_s + connect_s)
         while len(handshakes) >= HANDSHAKES_MAX:
             if now_s >= until_s:
@@ -118,7 +118,7 @@ class BlockingTransport(SmallClient[BlockingConnection]):
             await waits.sleep(min(HANDSHAKE_POLL_S + (now_s - began_s) / 4, HANDSHAKE_POLL_S_MAX, until_s - now_s))
             if (idle := self._take_idle(endpoint)) is not None:
                 return idle
-            now_s = time.monotonic()
+            now_s = monotonic()
             # The connect timeout detects a dead node, so it starts again whenever another call gets through.
             until_s = min(deadline_s, max(began_s, self._connected_s.get(endpoint, began_s)) + connect_s)
         marker = object()
@@ -128,7 +128,7 @@ class BlockingTransport(SmallClient[BlockingConnection]):
             connection = await BlockingConnection.open(endpoint, addresses, context, until_s)
         finally:
             handshakes.discard(marker)
-        self._connected_s[endpoint] = time.monotonic()
+        self._connected_s[endpoint] = monotonic()
         connection.is_accepted = self.open_ports.is_open(endpoint)
         self._addresses.remember(endpoint, connection.address)
         return connection
@@ -163,13 +163,13 @@ class BlockingExchange:
         if connection is not None:
             self._outcome = Pending.SLOW
             connection.queue(encode_request(call, connection.host, credentials))
-            connection.last_used_s = time.monotonic()
+            connection.last_used_s = monotonic()
 
     @property
     def result(self) -> Awaitable[ExchangeResult]:
         """The caller may catch only KvstoreError around this wait, as a signal handler's exception passes through."""
         call = CURRENT_CALL.get()
-        return self.wait(time.monotonic() + SLOW_S, call is not None and call.may_block())
+        return self.wait(monotonic() + SLOW_S, call is not None and call.may_block())
 
     async def wait(self, deadline_s: float, may_block: bool = False) -> ExchangeResult:
         """Send the request and read the response. Return Pending.SLOW at the deadline."""
@@ -182,7 +182,7 @@ class BlockingExchange:
                 is_ready = await suspend(deadline_s, connection.fd, READABLE | (WRITABLE if connection.unsent else 0))
             if is_ready:
                 self._transfer(connection, True)
-            if self._connection is not None and time.monotonic() >= deadline_s:
+            if self._connection is not None and monotonic() >= deadline_s:
                 break
         return self._outcome
 
@@ -224,7 +224,7 @@ class BlockingExchange:
     def _complete(self, connection: BlockingConnection) -> None:
         parser = self._parser
         transport = self._transport
-        now_s = time.monotonic()
+        now_s = monotonic()
         self._outcome = NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
         transport.open_ports.note_response(self.endpoint, parser.headers, connection.last_used_s)
         if self._is_reported:

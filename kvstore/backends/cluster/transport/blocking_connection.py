@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import socket
 import ssl
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -31,7 +30,7 @@ from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE, suspen
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
 from kvstore.storage.interruptions import raise_if_interruption
-from kvstore.storage.unpatched import NativeSocket
+from kvstore.storage.unpatched import NativeSocket, monotonic
 
 READ_BYTES = 64 << 10
 """The size of one read from a socket. The C library needs a system call to allocate a much larger buffer."""
@@ -51,7 +50,7 @@ class Resolver:
 
     def addresses_of(self, endpoint: str) -> list[Any]:
         """Return the getaddrinfo() results for the endpoint, or raise NoNodeReachable."""
-        began_s = time.monotonic()
+        began_s = monotonic()
         until_s, result = self._results.get(endpoint, (began_s, []))
         if began_s >= until_s:
             try:
@@ -61,7 +60,7 @@ class Resolver:
             except (OSError, UnicodeError) as error:
                 raise_if_interruption(error)
                 result = error.with_traceback(None)
-            now_s = time.monotonic()
+            now_s = monotonic()
             self._results[endpoint] = now_s + (now_s - began_s) * LOOKUP_REUSE_FACTOR, result
         if isinstance(result, Exception):
             raise connect_error(result, endpoint) from result
@@ -77,7 +76,7 @@ class BlockingConnection:
         self.address = address
         self.fd = sock.fileno()
         self.is_accepted = False
-        self.last_used_s = time.monotonic()
+        self.last_used_s = monotonic()
         self.unsent: bytes | memoryview = b""
         """The bytes that the socket has not accepted yet."""
         self._socket = sock
@@ -107,7 +106,7 @@ class BlockingConnection:
 
     def is_usable(self) -> bool:
         """Return False if this idle connection is too old, or if the other end has closed it or sent something."""
-        return time.monotonic() - self.last_used_s < IDLE_TIMEOUT_S and not self.wait_for_input(0)
+        return monotonic() - self.last_used_s < IDLE_TIMEOUT_S and not self.wait_for_input(0)
 
     def queue(self, data: bytes) -> None:
         """Make flush() send these bytes. All earlier bytes must have been sent."""
@@ -218,7 +217,7 @@ async def _connect(endpoint: str, address_info: Any, deadline_s: float) -> tuple
         sock.setblocking(False)
         with suppress(BlockingIOError):
             sock.connect(address)
-        if time.monotonic() >= deadline_s or not await suspend(deadline_s, sock.fileno(), WRITABLE):
+        if monotonic() >= deadline_s or not await suspend(deadline_s, sock.fileno(), WRITABLE):
             sock.close()
             raise connect_error(TimeoutError(), endpoint)
         if number := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):

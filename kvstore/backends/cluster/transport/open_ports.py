@@ -10,12 +10,12 @@ This is the normal case, and costs nothing. On any other new connection, the cli
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 
 from kvstore.api.paths import LOCKS
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.transport.messages import READ_METHODS
+from kvstore.storage.unpatched import monotonic
 
 OPEN_S = 0.25
 """How long after a request the client relies on the port being open. It is less than a node's notice period."""
@@ -29,13 +29,13 @@ class OpenPorts:
         self._open_until_s: dict[str, float] = {}
 
     def note_response(self, endpoint: str, headers: Mapping[str, str], sent_s: float) -> None:
-        """Record the response to a request that was sent at `sent_s`, a value of time.monotonic()."""
+        """Record the response to a request that was sent at `sent_s`, a value of monotonic()."""
         if "KV-Stopping" not in headers:
             self._open_until_s[endpoint] = sent_s + OPEN_S
 
     def is_open(self, endpoint: str) -> bool:
         """Return True if the node is certain to accept the connections that have been established by now."""
-        return time.monotonic() < self._open_until_s.get(endpoint, 0.0)
+        return monotonic() < self._open_until_s.get(endpoint, 0.0)
 
     def needs_accepted_connection(self, call: Call) -> bool:
         """Return True if a reset would make the call's outcome unknown, and the call could go to another node."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Protocol, cast
@@ -33,6 +32,7 @@ from kvstore.backends.cluster.transport.small_client import OnResponse
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, is_unusable
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
+from kvstore.storage.unpatched import monotonic
 
 _JSON = {"Content-Type": "application/json"}
 _encode = msgspec.json.Encoder().encode
@@ -163,7 +163,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self.last_used_s = self._pipeline.loop.time()
         self.is_slow = False
         self._is_new = False
-        self._sent_s = time.monotonic()
+        self._sent_s = monotonic()
         for exchange in exchanges:
             exchange.connection = self
         self._transport.write(encode_request(call, self._host, credentials))
