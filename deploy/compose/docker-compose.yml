@@ -101,7 +101,7 @@ services:
       KVSTORE_KEEP_DAYS: ${KEEP_DAYS:-7}
       KVSTORE_KEEP: ${KEEP_DAYS:-7}
     healthcheck:
-      test: find /data -name 'kvstore-*.kvbackup' -mtime -2 | grep -q .
+      test: find /data -maxdepth 1 -name 'kvstore-*Z.kvbackup' -mtime -2 | grep -q .
       interval: 1m
     volumes: ["backups:/data", "backup-keys:/keys:ro"]
 

@@ -32,10 +32,12 @@ def test_scheduled_backups_reach_s3_encrypted_and_restore_after_the_machine_is_l
     path = os.pathsep.join([str(Path(require_program("rclone")).parent), str(Path(sys.executable).parent), os.defpath])
     home, uploads = tmp_path / "home", tmp_path / "s3/my-bucket/kvstore"
     (home / "kvstore-backup").mkdir(parents=True)
-    uploads.mkdir(parents=True)
+    (uploads / "yearly").mkdir(parents=True)
     expired = uploads / "kvstore-20200101T030000.000Z.kvbackup"
-    expired.touch()
-    os.utime(expired, (time.time() - 31 * 86_400,) * 2)
+    kept = {uploads / "yearly" / expired.name, uploads / "kvstore-before-upgrade.kvbackup"}
+    for file in (expired, *kept):
+        file.touch()
+        os.utime(file, (time.time() - 31 * 86_400,) * 2)
     (tmp_path / "root.token").write_text(ROOT_TOKEN)
     flags = ["--root-token-file", str(tmp_path / "root.token")]
     ports = PortBlock()
@@ -61,8 +63,10 @@ def test_scheduled_backups_reach_s3_encrypted_and_restore_after_the_machine_is_l
             shutil.rmtree(home / "kvstore-backup/files")
             client.put("config/colour", "green")
             assert shell(scheduled) == ""
-            assert not expired.exists()
-            assert [shell.exit_code(f"kvstore backup check {file}") for file in uploads.iterdir()] == [2, 2]
+            files = set(uploads.rglob("*.kvbackup"))
+            assert kept <= files
+            assert expired not in files
+            assert [shell.exit_code(f"kvstore backup check {file}") for file in files - kept] == [2, 2]
 
             old.kill(*old.names)
             shutil.rmtree(home)
