@@ -25,6 +25,7 @@ from urllib.parse import quote
 import kvstore
 from kvstore.api.addresses import as_address_list
 from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.operations import DIGITS_MAX
 from kvstore.integrations.connection import Connection
@@ -311,13 +312,19 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
             self.set(key, value, timeout, version)
         return value
 
-    def _try_with_quorum(self, write: Callable[[float], bool]) -> bool | None:
+    def _try_with_quorum(self, write: Callable[[float | None], bool]) -> bool | None:
         """Call a conditional write with a short timeout. Return its result, or None if there seems to be no quorum."""
-        if monotonic() >= self._no_quorum_until_s:
+        wait_s: float | None = QUORUM_WAIT_S
+        while monotonic() >= self._no_quorum_until_s:
             try:
-                return write(QUORUM_WAIT_S)
-            except (kvstore.Unavailable, kvstore.OutcomeUnknown, kvstore.NoNodeReachable):
-                self._no_quorum_until_s = monotonic() + QUORUM_RECHECK_S
+                return write(wait_s)
+            except (kvstore.Unavailable, kvstore.OutcomeUnknown, kvstore.NoNodeReachable) as error:
+                if not is_rate_limited(error):
+                    self._no_quorum_until_s = monotonic() + QUORUM_RECHECK_S
+                    break
+                if wait_s is None:
+                    raise
+                wait_s = None  # A rate limit says nothing about the quorum, so the write gets the usual timeout.
         return None
 
     def _put(self, key: Any, stored_key: str, data: bytes, ttl: float | None) -> bool:

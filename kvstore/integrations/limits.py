@@ -25,6 +25,7 @@ import kvstore
 from kvstore.api.addresses import is_bare_path
 from kvstore.api.isolation import is_isolated_test_running
 from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.rate_windows import FixedWindow, MovingWindow, SlidingWindow
 
@@ -155,11 +156,11 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         return sum(self._client.delete_prefix(self._prefix + strategy) for strategy in STRATEGIES)
 
     def check(self) -> bool:
-        """Return whether the store answers a strong read."""
+        """Return whether the store answers a strong read, even if only to report a rate limit."""
         try:
             self._client.get(self._key(FIXED, "check"), consistency="strong")
-        except kvstore.KvstoreError:
-            return False
+        except kvstore.KvstoreError as error:
+            return is_rate_limited(error)
         return True
 
     def close(self) -> None:

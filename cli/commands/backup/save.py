@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import backup_errors_as_failures, summarize_backup
 from kvstore.cli.common.backups.snapshot import BaseFromOtherCluster, PathForTime, save_snapshot
@@ -82,7 +82,7 @@ def repeat_forever(
 
 def _save(options: CliOptions, key: EncryptionKey | None, path_for_time: PathForTime, since: Path | None) -> Backup:
     async def save(base_chain: Sequence[Backup]) -> Backup:
-        async with Nodes(options.endpoints, options.credentials) as nodes:
+        async with BulkNodes(options.endpoints, options.credentials) as nodes:
             return await save_snapshot(nodes, path_for_time, base_chain, progress, key=key)
 
     with backup_errors_as_failures(), ProgressDisplay() as progress:

@@ -11,6 +11,7 @@ import time
 from contextlib import suppress
 
 from kvstore.api.paths import PROGRESS
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.cli.commands.cluster.requests import MembershipClient
 from kvstore.cli.common import signals
 from kvstore.cli.common.admin.membership_progress import describe_phase, is_in_progress
@@ -63,7 +64,10 @@ async def _poll_until_ended(client: MembershipClient, change_number: int, displa
     shown = ChangeProgress("none", 0)
     while True:
         progress = await _fetch_progress(client, epoch)
-        if isinstance(progress, str):
+        if progress is None:
+            last_report_s = time.monotonic()
+            blockers.update(("the rate limit of the access token, to read the progress of the change",))
+        elif isinstance(progress, str):
             if time.monotonic() - last_report_s > NO_PROGRESS_TIMEOUT_S:
                 raise CommandFailed(
                     f"Timeout: no node has reported the progress of the membership change for "
@@ -92,10 +96,11 @@ async def _poll_until_ended(client: MembershipClient, change_number: int, displa
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _fetch_progress(client: MembershipClient, min_epoch: int) -> ChangeProgress | str:
+async def _fetch_progress(client: MembershipClient, min_epoch: int) -> ChangeProgress | str | None:
     """Return the progress of a membership change, or a text that explains why the progress is unavailable.
 
-    A report from a node whose membership version is older than `min_epoch` does not count.
+    A report from a node whose membership version is older than `min_epoch` does not count. The result is None if a
+    rate limit rejected the request.
     """
     try:
         progress = await client.get(PROGRESS, ChangeProgress, POLL_TIMEOUT_S)
@@ -105,7 +110,7 @@ async def _fetch_progress(client: MembershipClient, min_epoch: int) -> ChangePro
             ExitCode.NOT_ALLOWED,
         ) from error
     except (KvstoreError, CommandFailed) as error:
-        return str(error)
+        return None if is_rate_limited(error) else str(error)
     return progress if progress.epoch >= min_epoch else "the reachable nodes are at an older epoch"
 
 

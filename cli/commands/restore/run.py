@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import backup_errors_as_failures, check_progress, summarize_backup
@@ -40,7 +41,7 @@ def restore_from(options: CliOptions, files: Sequence[Path], key: EncryptionKey 
         progress.show(f"restore: {restored_keys:,} of {total:,} keys", restored_keys, total)
 
     async def send() -> None:
-        async with Nodes(endpoints, options.credentials) as nodes:
+        async with BulkNodes(endpoints, options.credentials) as nodes:
             await restore(nodes, chain, on_written)
 
     with backup_errors_as_failures(), ProgressDisplay() as progress:

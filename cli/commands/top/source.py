@@ -26,7 +26,7 @@ class StatsSource:
         """All known addresses, in the order in which they are tried. An address that fails moves to the end."""
 
     async def fetch_report(self) -> StatsReport:
-        """Return the statistics from the first node that provides them. Raises NoNodeReachable or NotAllowed."""
+        """Return the statistics from the first node that provides them. Raises KvstoreError."""
         failures: dict[str, NodeFailure] = {}
         while address := next((address for address in self._addresses if address not in failures), None):
             try:

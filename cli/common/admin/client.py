@@ -11,6 +11,7 @@ import msgspec
 
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import CLUSTER
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
 
@@ -124,10 +125,11 @@ class AdminClient:
 def all_failed_error(failures: Sequence[NodeFailure]) -> KvstoreError:
     """Return the error for a command whose requests failed at every node.
 
-    A permission error takes precedence, because it shows that a node is reachable and tells the user what to fix.
+    A permission error or a rate limit takes precedence, because it shows that a node is reachable and tells the user
+    what to fix.
     """
     for failure in failures:
-        if failure.is_permission_denied:
+        if failure.is_permission_denied or is_rate_limited(failure.error):
             return failure.error
     reasons = "; ".join(f"{failure.address}: {failure.reason}" for failure in failures)
     problem_fields = combined_problem_fields(failure.error for failure in failures)

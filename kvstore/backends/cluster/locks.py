@@ -23,6 +23,7 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from kvstore.api.durations import duration_text
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
@@ -87,7 +88,8 @@ class HttpLocks:
                 if deadline_s - now_s() <= RETRY_S or not self._nodes.was_reached:
                     raise
                 level = logging.INFO if has_warned else logging.WARNING
-                log.log(level, "cluster unavailable; still waiting for the lock %r: %s", name, error)
+                cause = "rate limit exceeded" if is_rate_limited(error) else "cluster unavailable"
+                log.log(level, "%s; still waiting for the lock %r: %s", cause, name, error)
                 has_warned = True
                 await asyncio.sleep(RETRY_S)
             left_s = max(deadline_s - now_s(), 0.001)

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from msgspec import Struct
 
 from kvstore.api.paths import ELECTIONS, LOCKS
+from kvstore.api.rate_limits import RENEWAL
 from kvstore.backends.cluster.transport.messages import READ_METHODS, NodeResponse
 from kvstore.errors import KvstoreError
 
@@ -77,6 +78,7 @@ class Request(Struct, frozen=True):
     """Whether the node works on the request for up to half of its timeout, and then says where to continue."""
     lasting_code: str | None = None
     """The code of an otherwise temporary error after which this request is not sent to the same node again."""
+    waits_for_rate_limit: bool = True
 
     @property
     def is_read(self) -> bool:
@@ -85,8 +87,10 @@ class Request(Struct, frozen=True):
 
     @property
     def is_lease_update(self) -> bool:
-        """Return True if the request renews or releases a lease."""
-        return self.path.startswith((LOCKS, ELECTIONS)) and self.method in ("PUT", "DELETE")
+        """Return True if the request renews or releases a lease, or renews a key."""
+        return RENEWAL in self.headers or (
+            self.path.startswith((LOCKS, ELECTIONS)) and self.method in ("PUT", "DELETE")
+        )
 
     @property
     def is_weak(self) -> bool:

@@ -155,4 +155,4 @@ def _too_many_requests_error(request: Request, attempts: RequestAttempts) -> Kvs
         f"Timeout: this client already has {REQUESTS_MAX} requests in progress, and none of them finished in time. "
         "Nothing was sent. Make fewer concurrent calls, or use a longer timeout."
     )
-    return ReadTimedOut(detail) if request.is_read else attempts.unsent_error(Overloaded(detail))
+    return attempts.unsent_error(ReadTimedOut(detail) if request.is_read else Overloaded(detail))

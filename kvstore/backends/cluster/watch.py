@@ -14,6 +14,7 @@ import orjson
 
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import EVENT_STREAM, WATCH
+from kvstore.api.rate_limits import is_rate_limited, retry_after_s
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.retries.retry_policy import BACKOFF
@@ -57,19 +58,29 @@ async def changes(
                 errors[endpoint] = error
                 log.info("watch failed at %s, trying the next endpoint: %s", endpoint, error)
                 if has_begun:
-                    yield EventBatch((), id=parser.id, error=ReadFailed(f"{endpoint}: {error}"))
-            nodes.note_unavailable(endpoint)
+                    reason = _rate_limit_among(errors) or ReadFailed(f"{endpoint}: {error}")
+                    yield EventBatch((), id=parser.id, error=reason)
+            if not is_rate_limited(errors.get(endpoint)):
+                nodes.note_unavailable(endpoint)
+        rate_limit = _rate_limit_among(errors)
+        limit_s = 0.0 if rate_limit is None else retry_after_s(rate_limit)
         temporary = (Unavailable, NoNodeReachable, ReadFailed)
         is_permanent = not any(
             isinstance(error, temporary) and "is_lasting" not in error.fields for error in errors.values()
         )
-        if not has_begun and (is_permanent or now_s() + pause_s > deadline_s):
+        if not has_begun and (is_permanent or now_s() + max(pause_s, limit_s) > deadline_s):
             tried = "; ".join(f"{endpoint}: {error}" for endpoint, error in errors.items())
             node_errors = (error for error in errors.values() if error.status is not None)
             detail = f"Cannot connect to any node ({tried}). The watch was not started."
-            raise next(node_errors, NoNodeReachable(detail, **combined_problem_fields(errors.values())))
-        await asyncio.sleep(BACKOFF.with_jitter(pause_s, nodes.random.uniform))
+            unreachable = NoNodeReachable(detail, **combined_problem_fields(errors.values()))
+            raise rate_limit or next(node_errors, unreachable)
+        await asyncio.sleep(max(BACKOFF.with_jitter(pause_s, nodes.random.uniform), limit_s))
         pause_s = BACKOFF.next_delay_s(pause_s)
+
+
+def _rate_limit_among(errors: dict[str, KvstoreError]) -> KvstoreError | None:
+    """Return the rate limit that ends first. It explains more than other errors, because its node is running."""
+    return min(filter(is_rate_limited, errors.values()), key=retry_after_s, default=None)
 
 
 async def _stream(

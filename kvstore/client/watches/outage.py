@@ -7,7 +7,8 @@ import logging
 from collections.abc import Awaitable
 from typing import TypeVar
 
-from kvstore.errors import KvstoreError, Unavailable
+from kvstore.api.rate_limits import RATE_LIMITED, is_rate_limited
+from kvstore.errors import KvstoreError, Overloaded, Unavailable
 from kvstore.storage.unpatched import monotonic
 
 T = TypeVar("T")
@@ -65,6 +66,12 @@ class Outage:
             async with asyncio.timeout(self._limit_s - duration_s):
                 return await attempt
         except TimeoutError:
+            if is_rate_limited(self._error):
+                raise Overloaded(
+                    f"Rate limit exceeded: the watch of {self._prefix!r} could not catch up for more than "
+                    f"{self._limit_s:g} s and has ended, so the data that it delivered may be stale. Watch again.",
+                    code=RATE_LIMITED,
+                ) from self._error
             raise Unavailable(
                 f"Watch ended: the watch of {self._prefix!r} was disconnected for more than {self._limit_s:g} s, so "
                 f"the data that it delivered may be stale. Start a new watch. The last error was: {self._error}"
@@ -72,6 +79,5 @@ class Outage:
 
     def _warn(self) -> None:
         self._has_warned = True
-        log.warning(
-            "the watch of %r is disconnected and keeps retrying; its data may be stale: %s", self._prefix, self._error
-        )
+        state = "waits for a rate limit" if is_rate_limited(self._error) else "is disconnected and keeps retrying"
+        log.warning("the watch of %r %s; its data may be stale: %s", self._prefix, state, self._error)

@@ -83,6 +83,8 @@ class NodePool:
         """Whether a node was ever found at these endpoints. If so, a failure means an outage and not a mistyped
         address.
         """
+        self.last_rate_limit: tuple[float, KvstoreError] | None = None
+        """The time and the error of the latest rejection by a rate limit."""
         self.stopping: set[str] = set()
         """The endpoints whose last response said that the node is shutting down."""
         self._was_refused: dict[str, bool] = {}

@@ -40,7 +40,7 @@ from kvstore.backends.cluster.transport.connection_errors import timeout_error
 from kvstore.backends.cluster.transport.messages import NodeResponse, Pending
 from kvstore.backends.cluster.transport.small_client import Exchange, SmallClient
 from kvstore.backends.scheduling import waits
-from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown
+from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, OutcomeUnknown
 
 QUEUED_S_MIN = 1.0
 """If a lock request was open for this long before its connection broke, assume that a node had queued it."""
@@ -94,7 +94,7 @@ class RequestAttempts:
         self._first_exchange: Exchange | None = None
         """The request's first attempt, if _try_fast_path() has sent it and its response has not arrived yet."""
 
-    def unsent_error(self, error: NotApplied) -> KvstoreError:
+    def unsent_error(self, error: KvstoreError) -> KvstoreError:
         """Return the error to raise if this request cannot be started."""
         return self._policy.unsent_error(error)
 

@@ -3,6 +3,7 @@
 - If the node was not reached, or the node itself responded with 429, 503 or 507, the request was not applied. The
   request goes to another node, or to the same node after its Retry-After or a back-off delay. A request that exceeds
   its token's rate limit first waits, if it has the time, so that the excess load does not spread to the other nodes.
+  It does so even if the client tries a node that has failed only once, because a limit is not a failure of the node.
 - If the response was lost, was 500 or 504, or was a proxy's report of a failure, a read is retried. So is a write that
   is harmless if it is applied twice: a lock request, a vote, or a write that is conditional on one version. Any other
   write without an idempotency key ends with OutcomeUnknown, and is never sent again.
@@ -14,11 +15,13 @@ been applied, the outcome counts as unknown until a retry returns a success or a
 
 from __future__ import annotations
 
+import copy
 import math
 
 from kvstore.api import request_ids
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import GENERATED_KEY_PREFIX
+from kvstore.api.rate_limits import is_rate_limited, retry_after_s
 from kvstore.backends.cluster.encoding.responses import NOT_FOUND, is_foreign, unconfirmed_write_error
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
@@ -44,6 +47,8 @@ ATTEMPT_S_MIN = 0.005
 """No attempt starts with less time remaining than this, because its response could not arrive in time."""
 KEYED_ATTEMPT_S_MIN = 1.0
 """An attempt with an idempotency key gets at least this long, because cutting it short makes its outcome unknown."""
+RATE_LIMIT_SLACK_S = BACKOFF.max_s + KEYED_ATTEMPT_S_MIN
+"""How long after its Retry-After a rate limit still explains a timeout. By then, a retry would have had a response."""
 OPEN_ENDED_SHARE = 0.7
 """The fraction of its timeout after which a count or a prefix delete counts as slow, and is sent again.
 
@@ -111,10 +116,11 @@ class RetryPolicy:
 
     def has_time_for_attempt(self) -> bool:
         """Return False if another attempt would probably be cut off by the deadline, which would make its outcome
-        unknown.
+        unknown, or make a rate limit look like a node that does not respond.
         """
         is_known_to_have_failed = self.key is not None and self.error is not None and not self.may_be_applied
-        needed_s = min(KEYED_ATTEMPT_S_MIN, self._timeout_s / 10) if is_known_to_have_failed else ATTEMPT_S_MIN
+        needs_margin = is_known_to_have_failed or self._current_rate_limit() is not None
+        needed_s = min(KEYED_ATTEMPT_S_MIN, self._timeout_s / 10) if needs_margin else ATTEMPT_S_MIN
         return self.remaining_s() >= needed_s
 
     def attempt_deadline_s(self) -> float:
@@ -138,6 +144,9 @@ class RetryPolicy:
         if error.status is not None:
             self._last_response = error
         may_retry = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
+        if is_rate_limited(error):
+            self._pool.last_rate_limit = self._now_s(), error
+            may_retry = request.waits_for_rate_limit or self.may_be_applied
         if isinstance(error, OutcomeUnknown):
             self.may_be_applied = True
             may_retry = request.may_repeat or self.key is not None
@@ -170,12 +179,12 @@ class RetryPolicy:
     def _schedule_retry(self, endpoint: str, error: KvstoreError) -> None:
         self._delays_s[endpoint] = BACKOFF.next_delay_s(self._delays_s.get(endpoint, BACKOFF.first_s))
         pause_s = BACKOFF.with_jitter(self._delays_s[endpoint], self._pool.random.uniform)
-        is_rate_limited = error.code == "rate-limited"
-        pause_s = max(pause_s, error.fields.get("retry_after_s" if is_rate_limited else "retry_after", 0.0))
+        is_limited = is_rate_limited(error)
+        pause_s = max(pause_s, retry_after_s(error) if is_limited else error.fields.get("retry_after", 0.0))
         is_lasting = "is_lasting" in error.fields or error.code == self._request.lasting_code
-        skip_endpoint = not (self._pool.retry or self._is_in_doubt) or is_lasting
+        skip_endpoint = not (self._pool.retry or self._is_in_doubt or is_limited) or is_lasting
         self.not_before_s[endpoint] = math.inf if skip_endpoint else self._now_s() + pause_s
-        if is_rate_limited and not skip_endpoint and pause_s < self.remaining_s() / 2:
+        if is_limited and not skip_endpoint and pause_s < self.remaining_s() / 2:
             for other in self._pool.endpoints:
                 self.not_before_s[other] = max(self.not_before_s.get(other, 0.0), self.not_before_s[endpoint])
 
@@ -197,6 +206,8 @@ class RetryPolicy:
         if self._is_in_doubt:
             return self._unknown_outcome_error(self.error)
         error = self._with_endpoint_details(self.error)
+        if error.status is None and not self.may_be_applied:
+            return self._current_rate_limit() or error
         if not self.may_be_applied or isinstance(error, OutcomeUnknown):
             return error
         return OutcomeUnknown(
@@ -204,15 +215,24 @@ class RetryPolicy:
             f"may or may not have been applied. The last retry failed with: {error}"
         )
 
-    def unsent_error(self, error: NotApplied) -> KvstoreError:
+    def unsent_error(self, error: KvstoreError) -> KvstoreError:
         """Return the error for a request that was never sent.
 
         If the request retries an earlier write whose outcome is unknown, the error is OutcomeUnknown.
         """
+        error = self._current_rate_limit() or error
         if not self._is_in_doubt:
             return error
         detail = f"{error} The earlier write with the idempotency key {self.key} may still have been applied."
         return OutcomeUnknown(detail, outcome="unknown", idempotency_key=self.key)
+
+    def _current_rate_limit(self) -> KvstoreError | None:
+        """Return the error of a rate limit that holds up this request, or the client's requests ahead of it."""
+        if (last := self._pool.last_rate_limit) is None:
+            return None
+        seen_s, error = last
+        is_current = self.began_s <= seen_s and self._now_s() < seen_s + retry_after_s(error) + RATE_LIMIT_SLACK_S
+        return copy.copy(error) if is_current else None  # Several callers must not raise the same exception object.
 
     @property
     def _is_in_doubt(self) -> bool:

@@ -80,6 +80,8 @@ class Route:
     """
     is_rate_limited: bool = True
     """Whether a request counts against its token's rate limit. A request of the kind VITAL never does."""
+    renewal: Route | None = None
+    """The route for a request with KV-Renewal whose token has a rate limit. Its handler applies the limit."""
 
 
 class RequestOwner(Protocol):

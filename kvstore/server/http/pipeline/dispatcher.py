@@ -19,6 +19,7 @@ from aiohttp import web
 
 from kvstore.api import request_ids, sessions
 from kvstore.api.paths import KEYS
+from kvstore.api.rate_limits import RENEWAL
 from kvstore.cluster.admission.controller import SHORT_QUEUE
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
@@ -121,7 +122,13 @@ class Dispatcher:
         if self._access is not None:
             self._access.check(context, route, name)
             if self._rates is not None and route.is_rate_limited and route.kind != VITAL:
-                self._rates.admit(context.caller, context.started_s)
+                is_limited = context.caller.rate_per_s is not None
+                if is_limited and route.renewal is not None and RENEWAL in request.headers:
+                    route = route.renewal
+                elif is_limited and route.kind == "watch" and "Last-Event-ID" in request.headers:
+                    self._rates.admit_reconnect(context.caller, context.started_s)
+                else:
+                    self._rates.admit(context.caller, context.started_s)
         if self._view.is_restore_unfinished and route.kind not in (NODE, VITAL):
             raise Problem("restore-unfinished", f"Restore unfinished: {UNFINISHED}. Nothing was done.")
         admission = self._overload.admit(route.kind, self.in_flight, context.started_s)
