@@ -1,13 +1,27 @@
-"""The pytest plugin keeps an application's tests away from the user's real store."""
+"""The pytest plugin keeps an application's tests away from the user's real store, and leaves other projects alone."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
+
+import pytest
 
 import kvstore
 from tests.support.cluster_harness import clean_environment
+from tests.support.repository import ROOT
+from tests.support.tiers import extended
+
+(PYTEST_EXTRA,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["pytest"]
+REQUIREMENTS = {
+    "unsupported": ["pytest==6.2.5"],
+    "oldest": [PYTEST_EXTRA.replace(">=", "=="), "pluggy==0.12.0"],
+    "newest": ["pytest"],
+}
+"""The versions of pytest that the tests download, besides the installed one."""
+SUPPORTED = ["installed", extended("oldest"), extended("newest")]
 
 APPLICATION = """
 import os, kvstore
@@ -127,9 +141,61 @@ atexit.register(visit, "atexit")
 def test_visit():
     visit("test")
 """
+BOTH_FIXTURES = """
+from application import visit
+
+def test_cluster(kvstore_cluster):
+    visit("cluster")
+    assert kvstore_cluster.client.exists("cluster")
+
+def test_file(request):
+    store = request.getfixturevalue("kvstore_file")
+    visit("file")
+    assert store.client.exists("file")
+
+def test_neither():
+    visit("real")
+"""
+UNRELATED = """
+'''>>> 1 + 1
+2
+'''
+import os, sys, tempfile, unittest, pytest
+
+class Case(unittest.TestCase):
+    def test_environment_is_unchanged(self):
+        names = [name for name in os.environ if "KVSTORE" in name]
+        assert (names, os.environ["KVSTORE_ENDPOINTS"]) == (["KVSTORE_ENDPOINTS"], "file:real.db")
+        assert os.listdir(tempfile.gettempdir()) == []
+
+@pytest.mark.parametrize("number", [1])
+class TestPlugin:
+    def test_is_idle(self, number, request):
+        plugin = "kvstore.integrations.pytest_plugin"
+        modules = {name for name in sys.modules if name.startswith("kvstore")}
+        assert modules == {"kvstore", "kvstore.moved_modules", "kvstore.integrations", plugin}
+        assert not {"aiohttp", "msgspec", "sqlite3", "ssl"} & sys.modules.keys()
+        plugins = dict(request.config.pluginmanager.list_name_plugin())
+        assert [name for name in plugins if name.startswith("kvstore")] == [plugin]
+        assert not [name for name in request.fixturenames if "kvstore" in name]
+        assert len(request.session.items) == 3
+        open("visited", "w").close()
+"""
 
 
-def run_project(directory: Path, files: dict[str, str], *arguments: str) -> tuple[set[str], set[str]]:
+@pytest.fixture(scope="module")
+def pytest_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory for PYTHONPATH that provides the requested version of pytest."""
+    directory = tmp_path_factory.mktemp("pytest")
+    if request.param != "installed":
+        command = [sys.executable, "-m", "pip", "install", "-q", "--target", directory, *REQUIREMENTS[request.param]]
+        subprocess.run(command, env=clean_environment(certificates=True), check=True)
+    return directory
+
+
+def run_project(
+    directory: Path, pytest_path: Path, files: dict[str, str], *arguments: str
+) -> tuple[set[str], set[str]]:
     """Run Python in a project. Return the places that it visited, and the keys that it wrote to the real store."""
     for name, text in {"application.py": APPLICATION, **files}.items():
         (directory / name).parent.mkdir(exist_ok=True)
@@ -139,6 +205,7 @@ def run_project(directory: Path, files: dict[str, str], *arguments: str) -> tupl
         KVSTORE_ENDPOINTS="file:real.db",
         PYTEST_DISABLE_PLUGIN_AUTOLOAD="1",
         PYTEST_PLUGINS="kvstore.integrations.pytest_plugin",
+        PYTHONPATH=str(pytest_path),
         TMPDIR=str(temporary),
     )
     command = [sys.executable, *arguments]
@@ -149,10 +216,11 @@ def run_project(directory: Path, files: dict[str, str], *arguments: str) -> tupl
         return set((directory / "visited").read_text().split()), {entry.key for entry in real.list("")}
 
 
-def test_usefixtures_setting_isolates_the_whole_run_and_its_workers(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pytest_path", SUPPORTED, indirect=True)
+def test_usefixtures_setting_isolates_the_whole_run_and_its_workers(tmp_path: Path, pytest_path: Path) -> None:
     files = {"pytest.ini": "[pytest]\nusefixtures = kvstore_file", "conftest.py": FRAMEWORKS, "test_all.py": WHOLE_RUN}
 
-    visited, real_keys = run_project(tmp_path, files, "-m", "pytest", "-p", "xdist.plugin", "-n1")
+    visited, real_keys = run_project(tmp_path, pytest_path, files, "-m", "pytest", "-p", "xdist.plugin", "-n1")
 
     assert not real_keys
     assert visited == {
@@ -161,11 +229,28 @@ def test_usefixtures_setting_isolates_the_whole_run_and_its_workers(tmp_path: Pa
     }
 
 
-def test_only_code_that_no_isolated_test_shares_reaches_the_real_store(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pytest_path", SUPPORTED, indirect=True)
+def test_only_code_that_no_isolated_test_shares_reaches_the_real_store(tmp_path: Path, pytest_path: Path) -> None:
     files = {"test_some.py": SOME_TESTS, "unit/conftest.py": AUTOUSE, "unit/test_unit.py": AUTOUSE_TESTS}
     program = "import application, pytest; code = pytest.main([]); application.visit('real-caller'); exit(code)"
 
-    visited, real_keys = run_project(tmp_path, files, "-c", program)
+    visited, real_keys = run_project(tmp_path, pytest_path, files, "-c", program)
 
     assert real_keys == {"real-setup", "real-first", "real-last", "real-teardown", "real-caller"}
     assert visited - real_keys == {"class-setup", "class-teardown", "import", "test", "atexit"}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("pytest_path", ["oldest", "newest"], indirect=True)
+def test_both_fixtures_replace_the_real_store_without_warnings(tmp_path: Path, pytest_path: Path) -> None:
+    visited, real_keys = run_project(tmp_path, pytest_path, {"test_both.py": BOTH_FIXTURES}, "-m", "pytest", "-Werror")
+
+    assert (visited, real_keys) == ({"cluster", "file", "real"}, {"real"})
+
+
+@pytest.mark.parametrize("pytest_path", [*SUPPORTED, extended("unsupported")], indirect=True)
+def test_plugin_does_nothing_in_a_project_that_uses_no_fixture(tmp_path: Path, pytest_path: Path) -> None:
+    files = {"package/__init__.py": "", "package/test_unrelated.py": UNRELATED}
+    options = ["-Werror", "--strict-markers", "--strict-config", "--doctest-modules", "package"]
+
+    assert run_project(tmp_path, pytest_path, files, "-m", "pytest", *options) == (set(), set())

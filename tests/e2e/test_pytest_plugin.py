@@ -86,10 +86,7 @@ def test_cluster_ends_its_nodes_when_the_block_raises(tmp_path: Path) -> None:
     assert not nodes_under(tmp_path)
 
 
-def test_plugin_is_registered_and_imports_nothing_else() -> None:
+def test_plugin_is_registered_under_its_module_name() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     # With any other name, pytest would fail when a user also lists the module in `pytest_plugins` or with -p.
     assert project["entry-points"]["pytest11"] == {PLUGIN: PLUGIN}
-    code = f"import sys, pytest; before = set(sys.modules); import {PLUGIN}; print(*set(sys.modules) - before)"
-    imported = subprocess.check_output([sys.executable, "-P", "-c", code], text=True)
-    assert set(imported.split()) == {"kvstore", "kvstore.moved_modules", "kvstore.integrations", PLUGIN}
