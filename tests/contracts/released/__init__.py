@@ -16,4 +16,5 @@ To pin the next release, check out its commit and follow these steps:
    ports from FIXED_BLOCKS in tests/support/ports.py.
 4. Run `PIN_RELEASE=COMMIT pytest tests/contracts/released` three times. The first run writes the facts, and the others
    remove those that do not hold every time.
+5. Add the commit to RELEASED_VERSIONS in pins.py, and raise the version in pyproject.toml.
 """

@@ -36,7 +36,7 @@ class Recorder:
 
 def command_line_facts(endpoints: list[str]) -> Facts:
     run = Recorder(endpoints)
-    for step in (_keys, _locks_and_votes, _bulk_transfers, _administration, _installed_programs):
+    for step in (_keys, _locks_and_votes, _bulk_transfers, _history, _administration, _installed_programs):
         step(run)
     return run.facts
 
@@ -53,6 +53,8 @@ def _keys(run: Recorder) -> None:
     run("get c/a --consistency some")
     with reserve_unreachable_url() as url:
         run("get c/a --timeout 1s", variables={"KVSTORE_ENDPOINTS": url.removeprefix("http://")})
+    uri = "kvstore://" + ";".join(url.removeprefix("http://") for url in run.cli.endpoints)
+    run("get c/a", variables={"KVSTORE_ENDPOINTS": uri}, is_text=True)
     run("incr c/n --by 5", is_text=True)
     run("append c/log started")
     run("touch c/log --ttl 1h")
@@ -93,6 +95,33 @@ def _bulk_transfers(run: Recorder) -> None:
     run("copy all.kvbackup copy.db --prefix c/")
     run("--file copy.db get c/a", is_text=True)
     run("restore --accept-partial")
+    run("list c/csv/ --snapshot")
+    run("count c/csv/ --snapshot", is_text=True)
+    run("export - --prefix c/log --snapshot")
+    run("backup --to backups --keep 2 --keep-days 7")
+    for name, text, flags in (
+        ("a.json", '{"colour": "blue"}', ""),
+        ("a.properties", "colour: bl\\\n  ue\n", ""),
+        ("a.txt", "7|blue|colour\n", " --no-header --delimiter | --key-column 3 --value-column 2"),
+    ):
+        Path(name).write_text(text)
+        run(f"import {name} --prefix c/imported/{name}/{flags}")
+    imported = run("list c/imported/ --values").json()["keys"]
+    run.facts["the imported files"] = [f"{entry['key']} is {entry['value']}" for entry in imported]
+
+
+def _history(run: Recorder) -> None:
+    run("policy set c/h/ --keep-versions 5 --keep-for 30d --value-bytes-max 1KiB")
+    run("policy list")
+    old, new = (run(f"put c/h/a {value}").json()["version"] for value in ("first", "second"))
+    run("history c/h/a --limit 2")
+    run("rollback c/h/a --if-match", new, old)
+    run("rollback c/h/a -o json --if-match", new, old)
+    run("get c/h/a", is_text=True)
+    run("rollback --prefix c/h/ --to 1h --dry-run")
+    run("rollback --prefix c/h/ --to 1h --yes")
+    run("history c/h/a --erase --yes")
+    run("policy remove c/h/")
 
 
 def _administration(run: Recorder) -> None:
@@ -101,6 +130,7 @@ def _administration(run: Recorder) -> None:
     run("replicas c/a", varies=True)
     run("repair --partition 7")
     run("token create shop --allow read:app/ --expires 90d -o json")
+    run("token create importer --allow write:c/ --offline 24h --rate 500/s -o json")
     run("token list")
     run("token revoke shop")
     run("top --once -o json", varies=True, depth=2)

@@ -1,4 +1,4 @@
-"""Compares the keys, votes, fences and tokens of a store with the expected.json of a sample."""
+"""Compares the keys, votes, fences, tokens and histories of a store with the expected.json of a sample."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import quote
 
 from tests.contracts.released.sample import TIMEOUT, Node, run_ok
+from tests.support.http_client import HttpResponse
 
 EXPIRY_TOLERANCE_S = 10
 """The precision of the expiry times in expected.json, which were computed from the TTLs in a listing."""
@@ -69,10 +70,42 @@ def assert_same_votes_fences_and_tokens(node: Node, expected: dict[str, Any]) ->
     for name, token in expected["tokens"].items():
         if "listed" in token:
             assert_includes(listed[name], token["listed"])
-        header = {"Authorization": f"Bearer {token['secret']}"}
+        header = bearer(token)
         reads = [node.call("GET", f"/v1/kv/{key}?{TIMEOUT}", None, header) for key in ("app/name", "typed/empty")]
         is_valid = token["valid_until"] is None or token["valid_until"] > time.time()
         assert [read.status for read in reads] == ([200, 403] if is_valid else [401, 401]), name
+
+
+def assert_same_policies_and_histories(node: Node, expected: dict[str, Any]) -> None:
+    """Assert that the policies and histories are unchanged, and that the policies apply to new writes."""
+    for path, body in expected["shown"].items():
+        assert_includes(node.json("GET", f"{path}?{TIMEOUT}"), body)
+    plan = node.json("GET", f"/v1/history?prefix=config/&at={expected['moment']}&{TIMEOUT}")["changes"]
+    assert [[step["key"], step["action"], step.get("entry", {}).get("version")] for step in plan] == expected["plan"]
+
+    assert node.call("PUT", f"/v1/kv/small/a?{TIMEOUT}", bytes(17)).status == 413
+    written = node.json("PUT", f"/v1/kv/config/app?{TIMEOUT}", b"next")
+    entries = [{"version": written["version"]}, *expected["shown"]["/v1/history/config/app"]["entries"]]
+    assert_includes(node.json("GET", f"/v1/history/config/app?{TIMEOUT}")["entries"], entries)
+
+
+def assert_rate_is_limited(node: Node, token: dict[str, Any]) -> HttpResponse:
+    """Use up several minutes of the token's rate with one batch, and return the rejection of the next request."""
+    batch = {"operations": [{"op": "get", "key": "app/name"}] * 1000}
+    assert node.call("POST", f"/v1/batch?{TIMEOUT}", batch, bearer(token)).status == 200
+    rejection = node.call("GET", "/v1/kv/app/name", None, bearer(token))
+    assert rejection.status == 429
+    return rejection
+
+
+def missing_writes(node: Node, texts: dict[str, str | None], consistency: str) -> list[str]:
+    """Return the keys that do not have the given text at this node. A text of None stands for a deleted key."""
+    reads = {key: node.call("GET", f"/v1/kv/{key}?consistency={consistency}&{TIMEOUT}") for key in texts}
+    return [key for key, read in reads.items() if texts[key] != (None if read.status == 404 else read.body.decode())]
+
+
+def bearer(token: dict[str, Any]) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token['secret']}"}
 
 
 def assert_includes(found: Any, expected: Any) -> None:

@@ -36,7 +36,10 @@ class Recorder:
 
 def http_facts(node: Node) -> Facts:
     send = Recorder(node)
-    for step in (_keys, _bad_requests, _locks_and_votes, _atomic_operations, _administration, _watch, _listings):
+    for step in (
+        *(_keys, _bad_requests, _locks_and_votes, _atomic_operations, _administration, _watch),
+        *(_listings, _snapshot_listings, _history),
+    ):
         step(send)
     return send.facts
 
@@ -140,7 +143,7 @@ def _atomic_operations(send: Recorder) -> None:
 
 
 def _administration(send: Recorder) -> None:
-    for path in ("/livez", "/readyz", "/", "/ui", "/v1/whoami"):
+    for path in ("/livez", "/readyz", "/readyz/weak", "/", "/ui", "/v1/whoami"):
         send(f"GET {path}")
     for path in ("cluster", "cluster/partitions?key=t/a&versions=true~", "cluster/homes", "stats"):
         send(f"GET /v1/{path}", varies=True)
@@ -175,6 +178,8 @@ def _administration(send: Recorder) -> None:
     send("POST /v1/tokens~", {"name": "shop"}, case="exists")
     send("GET /v1/tokens~")
     send("DELETE /v1/tokens/shop~")
+    limited = {"name": "till", "allow": ["read:app/"], "offline": "24h", "rate": "500/s"}
+    send("POST /v1/tokens~", limited, case="offline, with a rate")
 
 
 def _watch(send: Recorder) -> None:
@@ -212,3 +217,28 @@ def _listings(send: Recorder) -> None:
         *(f"call {number} has status {status}" for number, status, *_ in results),
         f"call 0 reads {results[0][3]}",
     ]
+
+
+def _snapshot_listings(send: Recorder) -> None:
+    page = send("GET /v1/kv?prefix=r/&snapshot=true&limit=1~").json()
+    for path in (f"/v1/kv?prefix=r/&limit=1&after={page['next']}", "/v1/count?prefix=r/&release=true"):
+        response = send.node.call("GET", f"{path}&snapshot={page['snapshot']}&{TIMEOUT}")
+        send.facts[f"GET {path}&snapshot=ID"] = response_facts(response)
+    send("GET /v1/count?prefix=r/&snapshot=true~")
+
+
+def _history(send: Recorder) -> None:
+    send("PUT /v1/policies?prefix=h/~", {"keep_versions": 5, "keep_for": "30d", "value_bytes_max": 16})
+    send("GET /v1/policies~")
+    old = send("PUT /v1/kv/h/a?ttl=1h~", b"1").version
+    new = send("PUT /v1/kv/h/a~", b"\xff").version
+    send("PUT /v1/kv/h/a~", bytes(17), case="above the policy's limit")
+    send("PUT /v1/kv/h/a?consistency=weak~", b"", case="with history")
+    send("GET /v1/history/h/a?limit=1~")
+    for name, version in (("before", new), ("version", old)):
+        response = send.node.call("GET", f"/v1/history/h/a?{name}={version}&{TIMEOUT}")
+        send.facts[f"GET /v1/history/h/a?{name}=VERSION"] = response_facts(response)
+    send("GET /v1/history/r/a~", case="no history")
+    send("GET /v1/history?prefix=h/&at=2020-01-31T12:00:00Z~")
+    send("DELETE /v1/history/h/a~")
+    send("DELETE /v1/policies?prefix=h/~")

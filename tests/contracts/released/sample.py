@@ -20,7 +20,7 @@ from tests.support.archives import extract
 from tests.support.cli_runner import Cli, CommandResult
 from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.forked import ForkedProcess
-from tests.support.http_client import JSON, Client, HttpResponse
+from tests.support.http_client import JSON, Client, HttpResponse, NoResponse
 from tests.support.ports import BLOCK, PortBlock, fixed_ports
 
 AGE_S = 90
@@ -65,6 +65,13 @@ class Node:
         members = self.call("GET", "/v1/cluster").json().get("members", [{}])
         return all(member.get("state") in {"self", "alive"} for member in members)
 
+    def is_ready_for_weak_requests(self) -> bool:
+        assert self.process.poll() is None, "the node has exited"
+        try:
+            return self.call("GET", "/readyz/weak").status == 200
+        except NoResponse:
+            return False
+
 
 class Sample:
     """The unpacked archive of one release.
@@ -97,6 +104,13 @@ class Sample:
         wait_until(lambda: all(node.is_ready() for node in nodes), "the nodes to be ready")
         assert not list(Path("data").glob("*/*.damaged*")), "a node has set its database aside"
         return nodes
+
+    def start_without_quorum(self, name: str, flags: list[str], peer_ports: list[int]) -> Node:
+        """Start one node of a cluster, and wait until it serves weak requests."""
+        self._cleanup.enter_context(fixed_ports(peer_ports))
+        node = self._serve(name, *flags, token="")
+        wait_until(node.is_ready_for_weak_requests, "the node to serve weak requests")
+        return node
 
     def start_empty_node(self, *flags: str, tls: ssl.SSLContext | None = None) -> Node:
         """Start a new single-node cluster that has the sample's root token, and wait until it is ready."""

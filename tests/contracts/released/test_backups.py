@@ -10,11 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.contracts.released.contents import assert_same_keys, assert_same_votes_fences_and_tokens, list_node
+from tests.contracts.released.contents import (
+    assert_rate_is_limited,
+    assert_same_keys,
+    assert_same_policies_and_histories,
+    assert_same_votes_fences_and_tokens,
+    list_node,
+)
 from tests.contracts.released.facts import command_facts, json_facts, metric_facts, response_facts
 from tests.contracts.released.pins import assert_pinned_facts_hold
 from tests.contracts.released.sample import run_ok
 from tests.support.cli_runner import Cli
+from tests.support.tiers import extended
 
 pytestmark = pytest.mark.cluster
 
@@ -70,3 +77,16 @@ def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
     assert_same_keys(sample.expected["backups"][name], lambda: list_node(node), operator.gt)
     assert_same_votes_fences_and_tokens(node, sample.expected)
     assert_pinned_facts_hold(name, facts | {"kvstore restore": command_facts(restored)})
+
+
+@pytest.mark.parametrize("name", [extended("full.kvbackup"), "later.kvbackup"])
+def test_backup_restores_policies_histories_and_rate_limits(open_sample, name):
+    sample = open_sample("32bb0d1")
+    expected = sample.expected["backups"][name]
+    run_ok("backup", "check", f"data/{name}")
+    node = sample.start_empty_node()
+    run_ok("restore", f"data/{name}", KVSTORE_ENDPOINTS=node.url, KVSTORE_TOKEN=node.token)
+    assert_same_keys(expected["keys"], lambda: list_node(node), operator.gt)
+    assert_same_votes_fences_and_tokens(node, sample.expected)
+    assert_same_policies_and_histories(node, expected["recorded"])
+    assert_rate_is_limited(node, sample.expected["tokens"]["importer"])

@@ -1,4 +1,4 @@
-"""The Consul gateway reads the keys and sessions that commit c600f83 stored, and has the routes of that release."""
+"""The Consul gateway reads the keys and sessions that commit c600f83 stored, and has the routes of every release."""
 
 from __future__ import annotations
 
@@ -72,4 +72,6 @@ def test_routes_respond_as_released(gateway):
     send("DELETE /v1/kv/tour/a")
     send("DELETE /v1/kv/tour/?recurse")
     send("PUT /v1/session/renew/ID", None, holder, case="destroyed")
+    send("PUT /v1/agent/service/register", {"ID": "vault:127.0.0.1:8200", "Name": "vault"}, case="of Vault")
+    send("PUT /v1/agent/check/pass/vault:127.0.0.1:8200:vault-sealed-check")
     assert_pinned_facts_hold("consul", facts)

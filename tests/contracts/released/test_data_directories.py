@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from base64 import b64encode
+from dataclasses import replace
 from itertools import cycle
 from urllib.parse import quote
 
@@ -12,9 +13,13 @@ import pytest
 from tests.contracts.released.commands import command_line_facts
 from tests.contracts.released.contents import (
     assert_includes,
+    assert_rate_is_limited,
     assert_same_keys,
+    assert_same_policies_and_histories,
     assert_same_votes_fences_and_tokens,
+    bearer,
     list_node,
+    missing_writes,
 )
 from tests.contracts.released.facts import command_facts, metric_facts, openapi_facts, response_facts
 from tests.contracts.released.http_requests import http_facts
@@ -55,12 +60,14 @@ def test_cluster_of_the_first_release_keeps_its_data_and_serves_every_released_i
     assert_pinned_facts_hold("api", facts)
 
 
-@pytest.mark.parametrize("commit", ["4ccdb3c", "c600f83"])
+@pytest.mark.parametrize("commit", ["4ccdb3c", "c600f83", "32bb0d1"])
 def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(open_sample, commit):
     """In 4ccdb3c, the membership has changed, one node was killed, and one missed the last writes.
 
     In c600f83, one of two nodes was killed before it flushed its journals. Each key has only one replica, so the other
     node cannot hide a loss.
+
+    In 32bb0d1, one of three nodes was killed while it had weak writes that were waiting for the other two.
     """
     sample = open_sample(commit)
     expected = sample.expected["cluster"]
@@ -74,6 +81,7 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
     assert sorted([member["name"], member["zone"]] for member in overview["members"]) == expected["members"]
     assert [each["replicas"] for each in first.json("GET", "/v1/cluster/homes")["partitions"]] == expected["homes"]
 
+    wait_until(lambda: not missing_writes(last, expected.get("waiting", {}), "strong"), "the waiting writes")
     entries = assert_same_keys(expected["keys"], lambda: list_node(last), operator.eq)
     for node, entry in zip(cycle(nodes), entries):  # A listing finds a key in any partition, but a read does not.
         read = node.call("GET", f"/v1/kv/{quote(entry['key'])}?{TIMEOUT}")
@@ -94,6 +102,38 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
     for path, token in expected["lock_tokens"]:
         assert first.call("PUT", f"{path}?{TIMEOUT}", {"token": token}).status == 200
     assert_same_votes_fences_and_tokens(first, sample.expected)
+
+    if "recorded" in sample.expected:
+        assert_same_policies_and_histories(last, sample.expected["recorded"])
+        rejection = assert_rate_is_limited(last, sample.expected["tokens"]["importer"])
+        paths = ("/v1/stats/tokens", f"/v1/history/config/deleted?{TIMEOUT}")
+        facts = {f"GET {path}": response_facts(last.call("GET", path)) for path in paths}
+        facts["GET /v1/kv/app/name (above the rate)"] = response_facts(rejection)
+        facts |= {name: each for name, each in metric_facts(last.call("GET", "/metrics")).items() if "_token_" in name}
+        assert_pinned_facts_hold("rates and history", facts)
+
+
+def test_node_without_quorum_keeps_its_offline_tokens_policies_and_waiting_writes(open_sample):
+    sample = open_sample("32bb0d1")
+    cluster, tokens = sample.expected["cluster"], sample.expected["tokens"]
+    node = sample.start_without_quorum("n1", cluster["flags"]["n1"], cluster["peer_ports"])
+
+    till = replace(node, token=tokens["till"]["secret"])
+    assert missing_writes(till, cluster["waiting"], "weak") == []
+    fields = ("name", "allow", "offline", "rate")
+    assert_includes(till.json("GET", "/v1/whoami"), {field: tokens["till"]["listed"][field] for field in fields})
+    facts = {}
+    for case, token, method, key, body, status in (
+        ("the offline time is over", "brief", "GET", "app/name", None, 503),
+        ("no offline time", "deploy", "GET", "app/name", None, 503),
+        ("with history", "till", "PUT", "config/app", b"late", 400),
+        ("above the policy's limit", "till", "PUT", "small/a", bytes(17), 413),
+        ("within the policy's limit", "till", "PUT", "small/a", bytes(16), 200),
+    ):
+        response = node.call(method, f"/v1/kv/{key}?consistency=weak", body, bearer(tokens[token]))
+        assert response.status == status, case
+        facts[f"{method} /v1/kv/{key}?consistency=weak ({case})"] = response_facts(response)
+    assert_pinned_facts_hold("offline", facts)
 
 
 def facts_without_quorum(survivor: Node, *others: Node) -> Facts:

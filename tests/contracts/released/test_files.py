@@ -7,7 +7,7 @@ import operator
 import pytest
 
 import kvstore
-from tests.contracts.released.contents import assert_same_keys, list_file
+from tests.contracts.released.contents import assert_includes, assert_same_keys, list_file
 from tests.contracts.released.sample import run_ok, unpack
 
 FILE = "data/embedded.db"
@@ -41,6 +41,20 @@ def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sam
         assert db.put("new", "").version > expected["highest"]
         assert db.incr("paid", 20, idempotency_key="invoice 7") == seen["repeated"][0]
         assert db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7") == [seen["repeated"][1]]
+
+
+def test_file_keeps_its_policies_and_histories(open_sample):
+    expected = open_sample("32bb0d1").expected["embedded"]
+    assert_same_keys(expected["keys"], lambda: list_file(FILE), operator.eq)
+    for arguments, output in expected["shown"]:
+        assert_includes(run_ok("--file", FILE, *arguments, "-o", "json").json(), output)
+    with kvstore.open(FILE, timeout=30) as db:
+        with pytest.raises(kvstore.TooLarge):
+            db.put("small/a", bytes(17))
+        before = list(db.history("config/app"))
+        db.rollback("config/app", before[1].version)
+        newest, *older = db.history("config/app")
+        assert (newest.value, older) == (before[1].value, before)
 
 
 @pytest.mark.parametrize(

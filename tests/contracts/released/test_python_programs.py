@@ -230,3 +230,29 @@ def test_registered_keys(db):
         assert hasattr(events, "is_connected")
         assert hasattr(events, "disconnected_for")
     assert not db.exists("p/service/1")
+
+
+def test_policies_and_history(db):
+    policy = db.set_policy("p/h/", keep_versions=5, keep_for=datetime.timedelta(days=30), value_bytes_max=16)
+    assert (policy.prefix, policy.keep_versions, policy.keep_for, policy.value_bytes_max) == ("p/h/", 5, 2_592_000, 16)
+    assert policy in db.policies()
+    good, bad = db.put("p/h/pool", "20"), db.put("p/h/pool", "2")
+    assert [(each.version, each.text, each.deleted, each.token) for each in db.history("p/h/pool")] == [
+        (bad.version, "2", False, None),
+        (good.version, "20", False, None),
+    ]
+    db.rollback("p/h/pool", good.version, if_match=bad.version)
+    assert db.get("p/h/pool").text == "20"
+    assert error_of(kvstore.TooLarge, db.put, "p/h/pool", bytes(17)).limit == 16
+    an_hour_ago = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=1)
+    assert [(each.key, each.action) for each in db.plan_rollback("p/h/", an_hour_ago)] == [("p/h/pool", "delete")]
+    assert db.remove_policy("p/h/")
+    assert db.erase_history("p/h/pool") == 3
+
+
+def test_snapshot_listings(db):
+    db.put_many({"p/s/a": "1", "p/s/b": "2"})
+    assert [each.text for each in db.list("p/s/", values=True, snapshot=True)] == ["1", "2"]
+    assert db.count("p/s/", snapshot=True) == 2
+    with db.watch("p/s/", initial=True, snapshot=True) as events:
+        assert [each.key for each in events.initial_events()] == ["p/s/a", "p/s/b"]
