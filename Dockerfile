@@ -23,6 +23,7 @@ RUN python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))
       > needed.txt \
     && pip install -c constraints.txt -r needed.txt
 COPY README.md LICENSE ./
+COPY deploy/build_backend.py deploy/build_backend.py
 COPY storage storage
 COPY cluster cluster
 COPY kvstore kvstore

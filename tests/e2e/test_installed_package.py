@@ -73,7 +73,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """
     copy = tmp_path_factory.mktemp("source")
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=False).stdout
-    for name in filter(None, tracked.split("\0")):  # a build writes into its source directory
+    for name in filter(None, tracked.split("\0")):
         if not name.startswith(("tests/", "docs/")) and (ROOT / name).exists():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             if (ROOT / name).is_symlink():
@@ -106,6 +106,23 @@ def run(*command: object, cwd: Path | None = None, **environment: str) -> str:
     )
     assert result.returncode == 0, f"{command}: {result.returncode}\n{result.stdout[-2000:]}\n{result.stderr[-4000:]}"
     return result.stdout
+
+
+def files_in(directory: Path) -> set[Path]:
+    return {path.relative_to(directory) for path in directory.rglob("*") if path.is_file() and path.suffix != ".pyc"}
+
+
+def expected_in_wheel(source: Path) -> set[str]:
+    return {
+        ("" if path.parts[0] == "kvstore" else "kvstore/") + path.as_posix()
+        for path in files_in(source)
+        if path.parts[0] in ("kvstore", *SUBPACKAGES) and path.suffix not in ("", ".md")
+    }
+
+
+def files_in_wheel(directory: Path) -> set[str]:
+    with zipfile.ZipFile(next(directory.glob("*.whl"))) as wheel:
+        return {name for name in wheel.namelist() if ".dist-info/" not in name}
 
 
 def oldest_requirements() -> list[str]:
@@ -197,14 +214,7 @@ def test_installed_package_works_next_to_user_modules_with_the_same_names(
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_wheel_has_every_module_and_data_file(source: Path, archives: Path) -> None:
-    expected = {
-        ("" if name == "kvstore" else "kvstore/") + path.relative_to(source).as_posix()
-        for name in ("kvstore", *SUBPACKAGES)
-        for path in (source / name).rglob("*")
-        if path.is_file() and path.suffix not in ("", ".md", ".pyc")
-    }
-    with zipfile.ZipFile(next(archives.glob("*.whl"))) as wheel:
-        assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
+    assert files_in_wheel(archives) == expected_in_wheel(source)
 
 
 @pytest.mark.extended
@@ -216,3 +226,28 @@ def test_editable_install_needs_no_symbolic_links(source: Path, tmp_path: Path) 
     for name in SUBPACKAGES:
         found = run(python, "-c", f"import kvstore.{name}.added_later as new; print(new.__file__)", cwd=tmp_path)
         assert Path(found.strip()) == source / name / "added_later" / "__init__.py"
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "command",
+    ["pip wheel --no-deps -w {} .", "pip install --no-deps --target {} -e .", "build --sdist --wheel -o {}"],
+    ids=["wheel", "editable", "build"],
+)
+def test_build_neither_uses_nor_leaves_files_in_the_checkout(source: Path, tmp_path: Path, command: str) -> None:
+    """Releases before 0.3.0 leave these files, and package whatever they find there."""
+    checkout, output = shutil.copytree(source, tmp_path / "checkout"), tmp_path / "output"
+    for name, text in {
+        "build/lib/kvstore/removed.py": "",
+        "kvstore.egg-info/PKG-INFO": "Name: kvstore\nVersion: 0.2.0\n",
+        "kvstore.egg-info/SOURCES.txt": "kvstore/DESIGN.md\n",
+    }.items():
+        (checkout / name).parent.mkdir(parents=True, exist_ok=True)
+        (checkout / name).write_text(text)
+
+    run(sys.executable, "-m", *(word.format(output) for word in command.split()), cwd=checkout)
+
+    assert files_in(checkout) == files_in(source)
+    if "-e" not in command.split():
+        assert files_in_wheel(output) == expected_in_wheel(source)
