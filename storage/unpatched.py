@@ -48,6 +48,7 @@ class NativeRLock:
         lock = _thread.RLock()
         self.acquire = lock.acquire
         self.release = lock.release
+        self.is_held_by_this_thread: Callable[[], bool] = lock._is_owned  # type: ignore[attr-defined]  # noqa: SLF001
 
     def __enter__(self) -> None:
         self.acquire()
@@ -56,8 +57,11 @@ class NativeRLock:
         self.release()
 
     def call(self, function: Callable[[], None], may_wait: bool) -> None:
-        """Call a function with the lock held. Without `may_wait`, skip the call if another thread holds the lock."""
-        if self.acquire(may_wait):
+        """Call a function with the lock held.
+
+        Skip the call if the caller has interrupted the lock's holder, or if it would have to wait without `may_wait`.
+        """
+        if not self.is_held_by_this_thread() and self.acquire(may_wait):
             try:
                 function()
             finally:

@@ -42,8 +42,9 @@ class LocalStore(ABC):
 
     async def close(self) -> None:
         """Wait until the cleanup after failed or cancelled lock requests has finished."""
-        while self._cleanup_tasks:
-            await asyncio.wait(self._cleanup_tasks)
+        loop = asyncio.get_running_loop()
+        while unfinished := [task for task in self._cleanup_tasks if task.get_loop() is loop]:
+            await asyncio.wait(unfinished)
 
     @abstractmethod
     async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:

@@ -6,10 +6,9 @@ sync/client.py offers the same methods without `await` and shows the same docstr
 from __future__ import annotations
 
 import asyncio
-import os
 import weakref
 from functools import partial
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvstore.api import validation
 from kvstore.backends.arguments import (
@@ -25,7 +24,9 @@ from kvstore.backends.arguments import (
 )
 from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.scheduling import waits
-from kvstore.backends.store import Store
+from kvstore.backends.scheduling.tasks import wait_until_ended
+from kvstore.backends.store import BlockingStore, Store
+from kvstore.client.client_loop import ClientLoop
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
 from kvstore.client.locks.lease_holder import AsyncLeaseHolder
 from kvstore.client.locks.lease_renewer import Clock
@@ -48,6 +49,7 @@ from kvstore.values import (
     Put,
 )
 
+T = TypeVar("T")
 HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
 
 
@@ -74,12 +76,11 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         self._clock = clock
         self._pickled_as = partial(AsyncClient, consistency=consistency), (store,)
         self._opening = asyncio.Lock()
-        self._opened_in: tuple[int, asyncio.AbstractEventLoop] | None = None
-        """The process id and the event loop for which the backend was opened."""
+        self._loop = ClientLoop()
         self._is_open = False
         self._is_closed = False
-        self._lease_holders: weakref.WeakSet[AsyncLeaseHolder] = weakref.WeakSet()
-        self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
+        self._lease_holders: weakref.WeakKeyDictionary[AsyncLeaseHolder, None] = weakref.WeakKeyDictionary()
+        self._watches: weakref.WeakKeyDictionary[AsyncWatch, None] = weakref.WeakKeyDictionary()
         self._registrations: set[AsyncRegistration] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -99,16 +100,41 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         A closed client cannot be used again. Closing a client does not release the locks that it holds. A closed client
         stops renewing its locks, so they become free when their leases expire. Its registered keys expire too.
         """
-        for registration in list(self._registrations):
-            await registration._stop_renewing()  # noqa: SLF001
-        for holder in list(self._lease_holders):
-            await holder.abandon()
-        for watch in list(self._watches):
-            await watch.close()
-        was_open = self._is_open and not self._is_closed
-        self._is_closed = True
-        if was_open:
+        if self._loop.closes_without_waiting(self._close_soon):
+            return
+        registrations = list(self._registrations)
+        self._stop_background_work()
+        try:
+            await self._loop.finish_cleanups()
+            for registration in registrations:
+                await wait_until_ended(registration._task)
+            for holder in _alive(self._lease_holders):
+                await holder.abandon()
+            for watch in _alive(self._watches):
+                await watch.close()
+        finally:
+            self._is_closed = True
+            self._stop_background_work()  # A lock may have been granted meanwhile.
+        if self._is_open:
+            self._is_open = False
             await self._store.close()
+
+    def _close_soon(self) -> None:
+        self._stop_background_work()
+        self._loop.run_soon(self.close)
+        if not self._loop.is_running:  # The loop may never run again.
+            self._is_closed = True
+            if hasattr(self._store, "close_blocking"):
+                cast(BlockingStore, self._store).close_blocking()
+
+    def _stop_background_work(self) -> None:
+        """End all renewals and watches without waiting, so that even an interrupted close() leaves none running."""
+        for registration in list(self._registrations):
+            registration._stop_renewing()
+        for holder in _alive(self._lease_holders):
+            holder._stop_renewing()
+        for watch in _alive(self._watches):
+            watch._close_soon()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
@@ -199,8 +225,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             max_outage=limit_s,
             is_one_key=key is not None,
             snapshot=bool(snapshot),
+            client_loop=self._loop,
         )
-        self._watches.add(watch)
+        self._watches[watch] = None
         return watch
 
     def register(
@@ -224,7 +251,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             BadRequest: `ttl` is below one second.
         """
         put = normalize_operation(Put(key, value, ttl=ttl, content_type=content_type))
-        return AsyncRegistration(self._open_store, put, to_seconds("ttl", ttl), self._registrations)
+        return AsyncRegistration(
+            self._open_store, put, to_seconds("ttl", ttl), self._registrations, client_loop=self._loop
+        )
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 
@@ -374,8 +403,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
 
     def _is_open_on(self, loop: asyncio.AbstractEventLoop | None) -> bool:
         """Return True if the backend is open on the given event loop. Any thread may call this method."""
-        opened_in = self._opened_in
-        return opened_in is not None and opened_in[1] is loop and self._is_open and not self._is_closed
+        return self._loop.is_bound_to(loop) and self._is_open and not self._is_closed
 
     async def _open_store(self) -> Store:
         if self._is_closed:
@@ -383,25 +411,16 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         if waits.is_blocking():  # A BlockingStore needs no opening.
             return self._store
         loop = asyncio.get_running_loop()
-        if self._opened_in is None or self._opened_in[1] is not loop:
-            self._bind_to_loop(loop)
+        if not self._loop.is_bound_to(loop):
+            self._loop.bind(loop)
+            self._is_open = False
+            self._opening = asyncio.Lock()
         if not self._is_open:
             async with self._opening:
                 if not self._is_open:
                     await self._store.open()
                     self._is_open = True
         return self._store
-
-    def _bind_to_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Switch the client to another event loop, so that the next call opens the backend again.
-
-        Raise RuntimeError if the previous loop is still running in this process.
-        """
-        if self._opened_in is not None and self._opened_in[0] == os.getpid() and self._opened_in[1].is_running():
-            raise RuntimeError("The client is in use on another event loop. Create one client for each running loop.")
-        self._is_open = False
-        self._opening = asyncio.Lock()
-        self._opened_in = (os.getpid(), loop)
 
     def _new_lease_holder(
         self,
@@ -415,6 +434,20 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         ttl_s = to_seconds("ttl", ttl)
         wait_s = to_wait_seconds(wait)
         permits = to_int("permits", permits)
-        holder = kind(self._open_store, name, owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, clock=self._clock)
-        self._lease_holders.add(holder)
+        holder = kind(
+            self._open_store,
+            name,
+            owner,
+            ttl_s=ttl_s,
+            wait_s=wait_s,
+            permits=permits,
+            clock=self._clock,
+            client_loop=self._loop,
+        )
+        self._lease_holders[holder] = None
         return holder
+
+
+def _alive(objects: weakref.WeakKeyDictionary[T, None]) -> list[T]:
+    """Return the keys. Unlike an iteration, this cannot fail if another thread adds one."""
+    return [found for reference in objects.keyrefs() if (found := reference()) is not None]

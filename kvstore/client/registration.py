@@ -15,10 +15,11 @@ from typing import Self
 
 from msgspec.structs import replace
 
+from kvstore.backends.scheduling.tasks import cancel_from_anywhere, start_background_task, wait_until_ended
 from kvstore.backends.store import CallOptions, Store, StoreOpener
+from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
-from kvstore.client.locks.sync_locks import RunOnLoop
-from kvstore.errors import BadRequest, ConditionFailed, KvstoreError, NotApplied, OutcomeUnknown
+from kvstore.errors import BadRequest, ConditionFailed, KvstoreError, NotApplied
 from kvstore.storage.unpatched import monotonic
 from kvstore.values import Delete, Get, Put
 
@@ -42,7 +43,9 @@ class AsyncRegistration:
     An asynchronous registration is renewed by a task, so its key expires if the event loop is blocked for too long.
     """
 
-    def __init__(self, opened: StoreOpener, put: Put, ttl_s: float, started: set[AsyncRegistration]) -> None:
+    def __init__(
+        self, opened: StoreOpener, put: Put, ttl_s: float, started: set[AsyncRegistration], *, client_loop: ClientLoop
+    ) -> None:
         """Create a registration that has not started yet. It is a member of the set `started` while it runs."""
         if ttl_s < TTL_S_MIN:
             detail = f"Invalid ttl: a registered key needs at least {TTL_S_MIN:g} s. Nothing was sent."
@@ -50,6 +53,7 @@ class AsyncRegistration:
         self.key = put.key
         """The key that exists for as long as this process keeps renewing it."""
         self._open_store = opened
+        self._client_loop = client_loop
         self._put = put
         self._ttl_s = ttl_s
         self._started = started
@@ -95,7 +99,7 @@ class AsyncRegistration:
             self._started.discard(self)
             raise
         if self in self._started:  # It may have been closed meanwhile.
-            self._task = asyncio.get_running_loop().create_task(self._keep_alive(store), name=f"renew {self.key}")
+            self._task = start_background_task(self._keep_alive(store), f"renew {self.key}")
 
     async def close(self) -> None:
         """Stop renewing the key, and delete it unless another client has overwritten it.
@@ -103,14 +107,8 @@ class AsyncRegistration:
         If the store is unavailable, `close()` logs a warning, and the key expires by itself. Closing a registration
         twice, or in a forked child process, has no effect.
         """
-        if not await self._stop_renewing():
-            return
-        if self._first_write is not None and not self._first_write.done():
-            await asyncio.wait([self._first_write])
-        try:
-            await self._delete(await self._open_store())
-        except KvstoreError as error:
-            log.warning("the registered key %r could not be deleted, and will expire: %s", self.key, error)
+        if not self._client_loop.closes_without_waiting(self._close_soon) and self._stop_renewing():
+            await self._remove_key()
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -119,15 +117,28 @@ class AsyncRegistration:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _stop_renewing(self) -> bool:
-        """End the renewals. Return False if this process was not renewing the key."""
+    def _close_soon(self) -> None:
+        if self._stop_renewing():
+            self._client_loop.run_soon(self._remove_key)
+
+    def _stop_renewing(self) -> bool:
+        """End the renewals, from any thread. Return False if this process was not renewing the key."""
         if self not in self._started or self._pid != os.getpid():
             return False
         self._started.discard(self)
-        task = self._task
-        if task is not None and task.get_loop() is asyncio.get_running_loop() and task.cancel():
-            await asyncio.wait([task])
+        if self._task is not None:
+            cancel_from_anywhere(self._task)
         return True
+
+    async def _remove_key(self) -> None:
+        await wait_until_ended(self._task)
+        await wait_until_ended(self._first_write)
+        try:
+            await self._delete(await self._open_store())
+        except KvstoreError as error:
+            log.warning("the registered key %r could not be deleted, and will expire: %s", self.key, error)
+        except RuntimeError as error:  # The client is closed, or the program is exiting and cannot start a thread.
+            log.info("the registered key %r will expire: %s", self.key, error)
 
     async def _write_first(self) -> Store:
         store = await self._open_store()
@@ -245,8 +256,7 @@ class Registration:
         If the store is unavailable, `close()` logs a warning, and the key expires by itself. Closing a registration
         twice, or in a forked child process, has no effect.
         """
-        with suppress(RuntimeError, OutcomeUnknown):  # Closing the client has already ended the renewals.
-            self._run(self._registration.close)
+        self._run(self._registration.close, self._registration._close_soon)
 
     def __enter__(self) -> Self:
         self.start()

@@ -300,7 +300,10 @@ class AsyncKvstoreStorage(
     clear = _in_thread(KvstoreStorage.clear)
     reset = _in_thread(KvstoreStorage.reset)
     check = _in_thread(KvstoreStorage.check)
-    close = _in_thread(KvstoreStorage.close)
+
+    async def close(self) -> None:
+        """Close the connections to the store. They are also closed when the storage is garbage collected."""
+        self._storage.close()  # A program that is exiting cannot start a worker thread.
 
 
 def _now() -> float:

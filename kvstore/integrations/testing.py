@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Self
 
 from kvstore.api.platforms import IS_POSIX
+from kvstore.backends.scheduling.shutdown import ShutdownGuard
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.client.sync.background_loop import BackgroundLoop
@@ -30,6 +31,7 @@ class TemporaryStore:
     """The address for `kvstore.connect()`, for `--endpoints` and for KVSTORE_ENDPOINTS."""
     client: Client
     """A synchronous client, which is closed at the end of the `with` block."""
+    _shutdown = ShutdownGuard()
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         """Prepare a store that keeps its files in `directory`. The `with` block creates the store."""
@@ -45,7 +47,8 @@ class TemporaryStore:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._cleanup.close()
+        if not self._shutdown.closes_at_shutdown(self._cleanup.close):
+            self._cleanup.close()
 
     def connect_async(self) -> AsyncClient:
         """Return a new asynchronous client. Use it in an `async with` block, which closes it."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _queue
 import asyncio
+import inspect
 import math
 import os
 import sys
@@ -33,18 +34,51 @@ POLL_S_MAX = 0.02
 SLEEP_WAIT_S_MAX = 1.0
 """The longest wait for other threads to fall asleep. A thread of the application may never do so."""
 
+_BLOCKING_CODE = ("kvstore.storage.shared_file.", "logging.handle", "gevent.hub.run", "eventlet.hubs.")
+"""The modules and functions that hold a lock that the client's threads need, or that run all greenlets of a thread."""
+
 
 def start_thread(name: str, function: Callable[[], object]) -> None:
     """Run a function on a new real thread, which does not keep the program from exiting."""
     if is_patched():
-        unpatched("_thread", "start_new_thread")(function, ())
+        unpatched("_thread", "start_new_thread")(_run_as_own_thread, (function,))
     else:
-        threading.Thread(target=function, name=name, daemon=True).start()
+        _OwnThread(target=function, name=name, daemon=True).start()
 
 
-def _is_uwsgi_master() -> bool:
+def may_wait_for_threads() -> bool:
+    """Return False if waiting for the client's threads could deadlock the caller.
+
+    A destructor or a signal handler runs on top of whatever code it interrupts. The call stack shows that code, so
+    ordinary calls need no bookkeeping.
+    """
+    if sys.is_finalizing():
+        return False
+    frame = inspect.currentframe()
+    while frame is not None:
+        name = f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
+        if frame.f_code is _run_as_own_thread.__code__ or name.startswith(_BLOCKING_CODE):
+            return False
+        frame = frame.f_back
+    return True
+
+
+def _run_as_own_thread(function: Callable[[], object]) -> None:
+    """Mark the call stack of a thread for may_wait_for_threads()."""
+    function()
+
+
+class _OwnThread(threading.Thread):
+    def _bootstrap(self) -> None:
+        """Mark the stack even before run(), because the garbage collector can run while start() is still waiting."""
+        _run_as_own_thread(super()._bootstrap)  # type: ignore[misc]
+
+
+def prepare_for_uwsgi_fork() -> None:
+    """Call this after waiting for a thread. uWSGI's master process may fork next, without Python's hooks."""
     uwsgi: Any = sys.modules.get("uwsgi")
-    return hasattr(uwsgi, "masterpid") and uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
+    if hasattr(uwsgi, "masterpid") and uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid()):
+        let_threads_fall_asleep()
 
 
 def let_threads_fall_asleep() -> None:
@@ -80,14 +114,15 @@ class Event:
         for wake in self._wakers.copy():
             wake()
 
-    def wait(self, timeout_s: float = math.inf) -> None:
-        """Block this thread or greenlet until the event is set or the timeout has passed."""
+    def wait(self, timeout_s: float = math.inf, unless: Event | None = None) -> None:
+        """Block this thread or greenlet until the event is set, the timeout has passed, or `unless` is set."""
         began_s = monotonic()
         block = self._blocking_function(began_s)
         while not self.is_set and (left_s := began_s + timeout_s - monotonic()) > 0:
+            if unless is not None and unless.is_set:
+                break
             block(min(left_s, WAIT_SLICE_S))
-        if _is_uwsgi_master():
-            let_threads_fall_asleep()
+        prepare_for_uwsgi_fork()
 
     def _blocking_function(self, began_s: float) -> Callable[[float], object]:
         """Return a function that blocks for up to some seconds, and returns sooner once the event is set."""

@@ -19,9 +19,12 @@ import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Self, TypeVar
 
+from kvstore.backends.scheduling.tasks import start_background_task, wait_until_ended
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
+from kvstore.client.client_loop import ClientLoop
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.storage.unpatched import monotonic
@@ -93,6 +96,7 @@ class AsyncLeaseHolder:
         wait_s: float | None,
         permits: int = 1,
         clock: Clock = monotonic,
+        client_loop: ClientLoop | None = None,
     ) -> None:
         """Create an object that does not hold the lock yet.
 
@@ -104,6 +108,7 @@ class AsyncLeaseHolder:
         self.owner = default_owner() if owner is None else owner
         """The name under which other clients see this lock holder, for example in `lock_info()`."""
         self._open_store = opened
+        self._client_loop = client_loop or ClientLoop()
         self._clock = clock
         self._ttl_s = ttl_s
         self._permits = permits
@@ -199,9 +204,9 @@ class AsyncLeaseHolder:
         release. In a forked child process `give_back()` releases nothing, because the lock belongs to the parent
         process.
         """
-        if self._renewer is None and self._releasing is None:
-            raise RuntimeError(f"Cannot release the lock {self.name!r}: it is not held by this object.")
-        await self._release()
+        if not self._client_loop.closes_without_waiting(self._give_back_soon):
+            self._require_acquired()
+            await self._release()
 
     async def abandon(self) -> None:
         """Stop waiting for the lock and stop renewing it, without releasing it.
@@ -303,12 +308,55 @@ class AsyncLeaseHolder:
     async def _undo(self, acquisition: Acquisition) -> None:
         """Stop waiting for the lock, or release it, after the thread that made this acquisition was interrupted."""
         await acquisition.end_wait()
-        if self._block is acquisition:
-            await self._exit_block(acquisition)
-        elif self._current is acquisition:
-            await self._release()
+        with suppress(KvstoreError):
+            if self._block is acquisition:
+                await self._exit_block(acquisition)
+            elif self._current is acquisition:
+                await self._release()
+
+    def _undo_soon(self, acquisition: Acquisition) -> None:
+        self._client_loop.run_soon(partial(self._undo, acquisition))
 
     # -- releasing --------------------------------------------------------------------------------------------------
+
+    def _require_acquired(self) -> None:
+        if self._renewer is None and self._releasing is None:
+            raise RuntimeError(f"Cannot release the lock {self.name!r}: it is not held by this object.")
+
+    def _stop_renewing(self) -> None:
+        if (renewer := self._renewer) is not None:
+            renewer.stop()
+
+    def _give_back_soon(self) -> None:
+        self._require_acquired()
+        self._release_soon()
+
+    def _exit_block_soon(self, block: Acquisition | None) -> None:
+        if block is self._block:
+            self._block = None
+            self._release_soon()
+
+    def _release_soon(self) -> None:
+        """Give the lock up from any thread, and leave the request to the client's loop. A lost lock raises LockLost."""
+        if (renewer := self._renewer) is None:
+            return
+        self._current = None
+        renewer.stop()
+        if not renewer.is_inherited:
+            self._client_loop.run_soon(partial(self._release_unattended, renewer))
+            if not renewer.is_held:
+                raise renewer.lost_error()
+
+    async def _release_unattended(self, renewer: LeaseRenewer) -> None:
+        try:
+            await self._in_background(self._send_release(renewer))
+        except LockLost:
+            pass
+        except KvstoreError as error:
+            self._warn_unreleased(error)
+
+    def _warn_unreleased(self, error: KvstoreError) -> None:
+        log.warning("could not release the lock %r; it becomes free when its lease expires: %s", self.name, error)
 
     async def _release(self) -> None:
         """Release the lock, or wait for the release that an earlier, cancelled call began."""
@@ -323,12 +371,17 @@ class AsyncLeaseHolder:
         await renewer.stopped()
         if renewer.is_inherited:
             return
-        if not renewer.is_held:
-            if not renewer.is_refused:  # After an outage, the store would count the lease from its beginning again.
+        was_held = renewer.is_held
+        try:
+            if was_held:
+                store = await self._open_store()
+                await store.release(self.name, renewer.lease.token, timeout_s=min(renewer.left_s, store.timeout_s))
+            elif not renewer.is_refused:  # After an outage, the store would count the lease from its beginning again.
                 await self._discard(await self._open_store(), renewer.lease)
+        except RuntimeError as error:  # The client is closed, or the program is exiting and cannot start a thread.
+            log.info("the lock %r becomes free when its lease expires: %s", self.name, error)
+        if not was_held:
             raise renewer.lost_error()
-        store = await self._open_store()
-        await store.release(self.name, renewer.lease.token, timeout_s=min(renewer.left_s, store.timeout_s))
 
     async def _discard(self, store: Store, lease: LockLease) -> None:
         """Try to release a lock that will not be used. A failure is only logged, because the lease expires anyway."""
@@ -339,13 +392,12 @@ class AsyncLeaseHolder:
 
     async def _in_background(self, release: Coroutine[Any, Any, None]) -> None:
         """Run a release in a task of its own, so that cancelling the caller does not cancel it."""
-        task = self._releasing = asyncio.get_running_loop().create_task(release, name=f"release of {self.name}")
+        task = self._releasing = start_background_task(release, f"release of {self.name}")
         task.add_done_callback(lambda done: done.cancelled() or done.exception())  # Marks the error as retrieved.
         await self._result_of(task)
 
     async def _result_of(self, task: asyncio.Task[None]) -> None:
-        if task.get_loop() is asyncio.get_running_loop():
-            await asyncio.wait([task])
+        await wait_until_ended(task)
         if self._releasing is task:
             self._releasing = None
         if task.done() and not task.cancelled():
@@ -383,8 +435,10 @@ class AsyncLeaseHolder:
         body = self._body
         self._body = None
         is_own_cancellation = self._uncancel_body(body, error) if self._is_cancelling and body is not None else False
+        block = self._block
         try:
-            await self._exit_block(self._block)
+            if not self._client_loop.closes_without_waiting(lambda: self._exit_block_soon(block)):
+                await self._exit_block(block)
         except LockLost as lost:
             if error is None or is_own_cancellation:
                 raise lost from error
@@ -403,7 +457,7 @@ class AsyncLeaseHolder:
         try:
             await self.give_back()
         except TEMPORARY_ERRORS as error:
-            log.warning("could not release the lock %r; it becomes free when its lease expires: %s", self.name, error)
+            self._warn_unreleased(error)
 
     async def _exit_block(self, block: Acquisition | None) -> None:
         """Release the lock at the end of a `with` block.

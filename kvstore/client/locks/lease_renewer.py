@@ -16,6 +16,7 @@ import logging
 import os
 from collections.abc import Callable
 
+from kvstore.backends.scheduling.tasks import cancel_from_anywhere, start_background_task, wait_until_ended
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
 from kvstore.storage.unpatched import monotonic
@@ -49,6 +50,7 @@ class LeaseRenewer:
         self._permission_error: NotAllowed | None = None
         self._task: asyncio.Task[None] | None = None
         self._pid = os.getpid()
+        self._is_stopped = False
         self.is_refused = False
         """Whether the store has refused a renewal, so that a release would be pointless."""
         self.has_ended = asyncio.Event()
@@ -104,36 +106,27 @@ class LeaseRenewer:
         self._since_s = max(self._since_s, sent_s)
 
     def start(self) -> None:
-        work = self._renew_until_lost()
-        self._task = asyncio.get_running_loop().create_task(work, name=f"lease of {self.lease.name}")
+        self._task = start_background_task(self._renew_until_lost(), f"lease of {self.lease.name}")
+        self._task.add_done_callback(lambda _: self.has_ended.set())
 
     def stop(self) -> None:
-        """End the renewals at once. After this call, on_lost is never called."""
-        self._on_lost = lambda: None
-        if (task := self._running_task()) is not None:
-            task.cancel()
-            self.has_ended.set()
+        """End the renewals at once, from any thread. After this call, on_lost is never called."""
+        self._is_stopped = True
+        if self._task is not None and not self.is_inherited:
+            cancel_from_anywhere(self._task)
 
     async def stopped(self) -> None:
         """Wait until the renewal task that stop() cancelled has ended."""
-        if (task := self._running_task()) is not None:
-            await asyncio.wait([task])
-
-    def _running_task(self) -> asyncio.Task[None] | None:
-        """Return the renewal task if it is running on the current event loop. A task of another loop ended with it."""
-        task = self._task
-        is_running = task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
-        return task if is_running else None
+        await wait_until_ended(self._task)
 
     async def _renew_until_lost(self) -> None:
         pause_s = self.due_in_s
-        while True:
+        while not self._is_stopped:
             await asyncio.sleep(pause_s)
             pause_s = await self._try_renewal()
-            if not self.is_held:
+            if not self.is_held and not self._is_stopped:
                 self._lost_because = self._lost_because or "its lease expired before it could be renewed"
                 log.warning("the lock %r is lost: %s.%s", self.lease.name, self._lost_because, self._store_message)
-                self.has_ended.set()
                 self._on_lost()
                 return
 

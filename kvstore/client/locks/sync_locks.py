@@ -9,19 +9,15 @@ call with `fence=lock` raise LockLost, and so does leaving the block.
 
 from __future__ import annotations
 
-import contextlib
 import threading
-from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Self
+from typing import Self
 
+from kvstore.client.client_loop import RunOnLoop
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
 from kvstore.client.locks.lease_holder import Acquisition, AsyncLeaseHolder
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.values import Fence, Leader
-
-RunOnLoop = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
-"""A function that runs a coroutine on the client's background event loop, and returns its result."""
 
 
 class LeaseHolder:
@@ -84,24 +80,16 @@ class LeaseHolder:
 
     def _acquire(self, *, is_block: bool = False) -> None:
         acquisition = Acquisition(threading.current_thread(), is_block)
-        self._run_or_undo(partial(self._holder._acquire, acquisition), acquisition)
-
-    def _release(self) -> None:
-        current = self._holder._current
-        is_granted = current is not None and current.renewer is not None
-        self._run_or_undo(self._holder.give_back, current if is_granted else None)
-
-    def _run_or_undo(self, work: Callable[[], Coroutine[Any, Any, None]], acquisition: Acquisition | None) -> None:
-        """Run `work`. If this thread is interrupted, by Ctrl-C for example, stop waiting for the lock or release it."""
         try:
-            self._run(work)
+            self._run(partial(self._holder._acquire, acquisition))
         except (KvstoreError, RuntimeError):
             raise
-        except BaseException:
-            if acquisition is not None:
-                with contextlib.suppress(KvstoreError, RuntimeError):
-                    self._run(partial(self._holder._undo, acquisition))
+        except BaseException:  # This thread was interrupted, by Ctrl-C for example.
+            self._run(partial(self._holder._undo, acquisition), partial(self._holder._undo_soon, acquisition))
             raise
+
+    def _release(self) -> None:
+        self._run(self._holder.give_back, self._holder._give_back_soon)
 
     def __enter__(self) -> Self:
         self._acquire(is_block=True)
@@ -110,7 +98,7 @@ class LeaseHolder:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         block = self._holder._block
         try:
-            self._run_or_undo(partial(self._holder._exit_block, block), block)
+            self._run(lambda: self._holder._exit_block(block), lambda: self._holder._exit_block_soon(block))
         except LockLost as lost:
             if error is None:
                 raise

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.list_pages import LARGE_PAGE_FACTOR
 from kvstore.backends import snapshots
+from kvstore.backends.scheduling.tasks import cancel_from_anywhere
 from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, PrefetchingStore, ReceivedPage, StoreOpener
 from kvstore.values import Entry, ListPage
 
@@ -93,7 +94,7 @@ class KeyPager:
                         prefetch = None
         finally:
             if prefetch is not None:
-                prefetch.cancel()
+                cancel_from_anywhere(prefetch)
 
     async def copy_snapshot_to(self, sink: snapshots.PageSink) -> None:
         """Pass the pages of a snapshot to `sink` instead of collecting them in memory. The cursor does not move."""

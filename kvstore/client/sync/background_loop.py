@@ -5,12 +5,14 @@ event loop, such as etcd, run here too.
 
 A process has at most one such thread. It starts when a client first needs it, and ends when the last of those clients
 is closed. Each use compares the process id, because servers such as uWSGI fork without running Python's fork hooks.
+
+A destructor or a signal handler can close an object at any point of any thread. Closing therefore takes no lock and
+starts no thread. It waits for the background thread only where that is safe, and never without a time limit.
 """
 
 from __future__ import annotations
 
 import asyncio
-import atexit
 import os
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -19,23 +21,35 @@ from typing import Any, Generic, TypeVar
 
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, closed_during_call
 from kvstore.backends.scheduling.native_loop import NativeEventLoop
-from kvstore.backends.scheduling.threads import Event, start_thread
-from kvstore.storage.unpatched import is_patched, monotonic, native_lock
+from kvstore.backends.scheduling.shutdown import ShutdownGuard, call_after_exit_handlers
+from kvstore.backends.scheduling.tasks import running_loop
+from kvstore.backends.scheduling.threads import Event, may_wait_for_threads, start_thread
+from kvstore.backends.store import TIMEOUT_S
+from kvstore.errors import KvstoreError
+from kvstore.storage.unpatched import NativeRLock, is_patched, monotonic
 
 Result = TypeVar("Result")
 Work = Callable[[], Coroutine[Any, Any, Result]]
 
 EXIT_TIMEOUT_S = 1.0
 """How long a program that exits without close() waits for its connections to close cleanly."""
+CLOSE_MARGIN_S = 5.0
+"""How much longer than a call's timeout a caller waits for an object to close.
+
+Only a caller that blocks the background thread, for example by holding a lock of the application, waits that long.
+"""
 
 
 class BackgroundLoop:
     """One client's handle to the shared background event loop. Any number of threads may use it."""
 
-    def __init__(self, on_close: Work[None]) -> None:
+    shutdown = ShutdownGuard()
+
+    def __init__(self, on_close: Work[None], timeout_s: float = TIMEOUT_S) -> None:
         """Create the handle. `on_close` runs on the event loop when the handle is closed, if it was used."""
         self.on_close = on_close
-        self._is_closed = False
+        self.is_closed = False
+        self._close_wait_s = timeout_s + CLOSE_MARGIN_S
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
@@ -45,48 +59,93 @@ class BackgroundLoop:
 
     def run(self, work: Work[Result]) -> Result:
         """Run a coroutine on the background loop, and return its result. An interruption such as Ctrl-C cancels it."""
+        if self.shutdown.is_finalizing():
+            raise RuntimeError("The client is closed, because the program is exiting.")
         process = _this_process()
+        if process.is_blocked_by_caller:
+            raise RuntimeError(
+                "A synchronous client cannot be called from its own background thread, for example in a "
+                "progress callback, because the call would wait for itself."
+            )
         call = _Call(work)
         try:
-            with process.guard:  # The lock ensures that the call is scheduled before any cleanup.
-                if self._is_closed:
-                    raise RuntimeError("The client is closed.")
-                thread = process.thread = process.thread or _LoopThread(process)
-                if thread.is_this_thread:
-                    raise RuntimeError(
-                        "A synchronous client cannot be called from its own background thread, for example in a "
-                        "progress callback, because the call would wait for itself."
-                    )
-                call.submit(thread.loop, thread.tasks.setdefault(self, set()))
+            self._submit(process, call)
             call.ended.wait()
         except BaseException:
             call.cancel()
             raise
         return call.result()
 
-    def close(self) -> None:
-        """Close the client in this process, and wait for its cleanup. A second call has no effect."""
+    def _submit(self, process: _Process, call: _Call[Any]) -> None:
+        try:  # The guard is acquired inside the try block, so that a signal handler's exception cannot leave it held.
+            process.guard.acquire()  # It ensures that the call is scheduled before the loop stops.
+            if self.is_closed:
+                raise RuntimeError("The client is closed.")
+            thread = process.thread = process.thread or _LoopThread(process)
+            thread.tasks.setdefault(self, set())
+            call.submit(thread, self)
+            if self.is_closed:  # close() takes no lock, and may not have seen that the client uses the thread.
+                self.start_closing()
+        finally:
+            try:  # noqa: SIM105 - a signal handler could run inside suppress(), before the release
+                process.guard.release()
+            except RuntimeError:  # It was not acquired.
+                pass
+
+    def finish(self, work: Work[None], close_soon: Callable[[], None]) -> None:
+        """Close one of the client's objects, with the coroutine `work` if the caller can wait for it.
+
+        Otherwise, or if the wait ends early, call `close_soon`. That function must not block, and must have no effect
+        on an object that `work` has begun to close.
+        """
+        if self.shutdown.closes_at_shutdown(close_soon):
+            return
         process = _this_process()
-        with process.guard:  # If several threads close the client, one starts the cleanup and all wait for it.
-            self._is_closed = True
-            thread = process.thread
-            closing = self.start_closing()
-        if thread is not None and closing is not None and not thread.is_this_thread:
-            closing.ended.wait()
-            closing.result()
+        thread = process.thread
+        call = _Call(work)
+        try:
+            if thread is not None and self in thread.tasks and process.may_wait():
+                call.submit(thread, self)
+                call.ended.wait(self._close_wait_s, unless=thread.stopped)
+        except BaseException:
+            if not call.has_started:
+                call.cancel()
+                with suppress(KvstoreError, RuntimeError):
+                    close_soon()
+            raise
+        if call.has_finished:
+            call.result()
+        elif not call.has_started:
+            call.cancel()
+            close_soon()
+
+    def close(self) -> bool:
+        """Close the client in this process, and wait for its cleanup if that is safe. A second call has no effect.
+
+        Return False if `on_close` will not run, because the client does not use the thread or that thread is frozen.
+        """
+        self.is_closed = True
+        if self.shutdown.is_finalizing():
+            return False
+        process = _this_process()
+        thread = process.thread
+        closing = self.start_closing()
+        if thread is not None and closing is not None and process.may_wait():
+            closing.ended.wait(self._close_wait_s, unless=thread.stopped)
+            if closing.has_finished:
+                closing.result()
             if thread is not process.thread:
-                thread.stopped.wait()
+                thread.stopped.wait(EXIT_TIMEOUT_S)
+        return closing is not None
 
     def start_closing(self) -> _Call[None] | None:
-        """Schedule the client's cleanup once, and return it, or None if there is nothing to clean up.
-
-        The method takes no lock, because the garbage collector may call it at any point.
-        """
+        """Schedule the client's cleanup once, and return it, or None if there is nothing to clean up."""
+        self.is_closed = True
         thread = _this_process().thread
         if thread is None or self not in thread.tasks:
             return None
         closing = thread.closings.setdefault(self, _Call(partial(thread.close_client, self)))
-        closing.submit(thread.loop, set())
+        closing.submit(thread, None)
         return closing
 
 
@@ -100,16 +159,21 @@ class _Call(Generic[Result]):
         """The running task. It is freed on the loop, because its finalizer would swallow a signal's exception."""
         self._result: Result
         self._error: BaseException | None = None
+        self._is_cancelled = False
+        self.has_started = False
+        self.has_finished = False
+        """True if the coroutine has returned or raised an error, and was not cancelled."""
         self.ended = Event()
 
-    def submit(self, loop: asyncio.AbstractEventLoop, tasks: set[asyncio.Task[Any]]) -> None:
-        """Start the coroutine unless it has started. Its task is a member of `tasks` while it runs."""
-        self._loop = loop
-        with suppress(RuntimeError):  # The loop ends only after all calls, so this one has run already.
-            loop.call_soon_threadsafe(self._start, tasks)
+    def submit(self, thread: _LoopThread, client: BackgroundLoop | None) -> None:
+        """Start the coroutine unless it has started. Closing `client` cancels it."""
+        self._loop = thread.loop
+        with suppress(RuntimeError):  # The loop has ended.
+            thread.loop.call_soon_threadsafe(self._start, thread, client)
 
     def cancel(self) -> None:
-        """Cancel the coroutine if it is still running."""
+        """Cancel the coroutine if it has not ended."""
+        self._is_cancelled = True
         if self._loop is not None:
             with suppress(RuntimeError):  # The loop has ended.
                 self._loop.call_soon_threadsafe(lambda: self._task is not None and self._task.cancel())
@@ -120,13 +184,20 @@ class _Call(Generic[Result]):
             raise self._error
         return self._result
 
-    def _start(self, tasks: set[asyncio.Task[Any]]) -> None:
-        if self._task is None and not self.ended.is_set:
-            self._task = asyncio.get_running_loop().create_task(self._run())
-            tasks.add(self._task)
-            self._task.add_done_callback(partial(self._end, tasks))
+    def _start(self, thread: _LoopThread, client: BackgroundLoop | None) -> None:
+        if self._task is not None or self.ended.is_set:
+            return
+        if self._is_cancelled or (client is not None and (client.is_closed or client not in thread.tasks)):
+            self._error = closed_during_call()
+            self.ended.set()
+            return
+        tasks = set() if client is None else thread.tasks[client]
+        self._task = thread.loop.create_task(self._run())
+        tasks.add(self._task)
+        self._task.add_done_callback(partial(self._end, tasks))
 
     async def _run(self) -> Result:
+        self.has_started = True
         CURRENT_CALL.set(None)  # The task has a copy of the caller's context, which may be that of a blocking call.
         return await self._work()
 
@@ -136,6 +207,7 @@ class _Call(Generic[Result]):
         self._error = closed_during_call() if task.cancelled() else task.exception()
         if self._error is None:
             self._result = task.result()
+        self.has_finished = not task.cancelled()
         self.ended.set()
 
 
@@ -150,11 +222,6 @@ class _LoopThread:
         self.stopped = Event()
         self._process = process
         start_thread("kvstore client", self._run_loop)
-
-    @property
-    def is_this_thread(self) -> bool:
-        """True if the caller is running on this thread's event loop."""
-        return asyncio._get_running_loop() is self.loop  # noqa: SLF001
 
     async def close_client(self, client: BackgroundLoop) -> None:
         """Close a client, and stop the event loop if that client was the last one.
@@ -189,8 +256,17 @@ class _Process:
     """The background thread of one process, and the lock that guards its start and its end."""
 
     def __init__(self) -> None:
-        self.guard = native_lock()
+        self.guard = NativeRLock()
         self.thread: _LoopThread | None = None
+
+    @property
+    def is_blocked_by_caller(self) -> bool:
+        """True if the caller runs on the event loop, or has interrupted code that holds the guard."""
+        thread = self.thread
+        return (thread is not None and thread.loop is running_loop()) or self.guard.is_held_by_this_thread()
+
+    def may_wait(self) -> bool:
+        return not self.is_blocked_by_caller and may_wait_for_threads()
 
 
 _processes: dict[int, _Process] = {}
@@ -202,7 +278,6 @@ def _this_process() -> _Process:
     return _processes.get(pid) or _processes.setdefault(pid, _Process())
 
 
-@atexit.register
 def _close_all() -> None:
     process = _this_process()
     if (thread := process.thread) is not None:
@@ -214,5 +289,6 @@ def _close_all() -> None:
             thread.stopped.wait(EXIT_TIMEOUT_S)
 
 
+call_after_exit_handlers(_close_all)
 if hasattr(os, "register_at_fork"):  # A child can have the process id of an ancestor that has ended.
     os.register_at_fork(after_in_child=_processes.clear)

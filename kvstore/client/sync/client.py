@@ -233,9 +233,9 @@ class Client(SyncKeys):
             consistency: The default consistency level of each call. None uses the backend's default.
         """
         self._async: AsyncClient = AsyncClient(store, consistency=consistency)
-        self._background = BackgroundLoop(self._async.close)
         self._runner = BlockingRunner()
         self._blocking_store = cast(BlockingStore, store) if hasattr(store, "close_blocking") else None
+        self._background = BackgroundLoop(partial(_close_on_loop, self._async, self._blocking_store), store.timeout_s)
         self._is_async = False
         self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
         self._default_options = self._async._call_options(None, None)
@@ -270,9 +270,12 @@ class Client(SyncKeys):
     def close(self) -> None:
         """Close the client's connections and watches. See AsyncClient.close()."""
         self._runner.close()
-        self._background.close()
-        if self._blocking_store is not None and not self._is_async:
-            self._blocking_store.close_blocking()
+        store = None if self._is_async else self._blocking_store
+        is_closed_on_loop = self._background.close()
+        if store is None or self._background.shutdown.closes_at_shutdown(store.close_blocking):
+            return
+        if not is_closed_on_loop or self._background.loop is None:  # Locks may still be released through the store.
+            store.close_blocking()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
@@ -455,7 +458,7 @@ class Client(SyncKeys):
         if self._runner.is_closed:
             raise RuntimeError("The client is closed.")
         if store is None or self._is_async:
-            return self._run_in_background(work)
+            return cast(Result, self._run_in_background(work))
         if store.works_between_calls and not self._async._is_open_on(self._background.loop):
             self._run_in_background(self._async._open_store)
         return self._runner.run(work())
@@ -471,12 +474,24 @@ class Client(SyncKeys):
             if cursor is None:
                 return
 
-    def _run_in_background(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    def _run_in_background(
+        self, work: Callable[[], Coroutine[Any, Any, Any]], close_soon: Callable[[], None] | None = None
+    ) -> Any:
+        if close_soon is not None:
+            return self._background.finish(work, close_soon)
         if self._is_async:
             raise RuntimeError(
                 "The client was entered with `async with`. Await the methods of the AsyncClient that it returned."
             )
         return self._background.run(work)
+
+
+async def _close_on_loop(client: AsyncClient, store: BlockingStore | None) -> None:
+    try:
+        await client.close()
+    finally:
+        if store is not None:
+            store.close_blocking()
 
 
 def _close_dropped_client(background: BackgroundLoop, runner: BlockingRunner, store: BlockingStore | None) -> None:

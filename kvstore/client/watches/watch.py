@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import os
+import weakref
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from kvstore.backends.arguments import optional, to_seconds
-from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.events import Event
+from kvstore.backends.scheduling.tasks import cancel_from_anywhere, wait_until_ended
 from kvstore.backends.store import StoreOpener
+from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.watches.outage import Outage
+from kvstore.client.watches.read_ahead import ReadAhead
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import OutcomeUnknown
 from kvstore.values import Duration
@@ -46,12 +50,13 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         max_outage: float | None = None,
         is_one_key: bool = False,
         snapshot: bool = False,
+        client_loop: ClientLoop,
     ) -> None:
         """Create a watch that has not started yet. `opened` is a function that returns the client's open backend."""
         self._outage = Outage(prefix, max_outage)
         self._batches = WatchedKeys(opened, prefix, values, self._outage, is_one_key, snapshot).batches(after, initial)
-        self._next_batch: asyncio.Future[EventBatch] | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._client_loop = client_loop
+        self._reader: ReadAhead | None = None
         self._pid = os.getpid()
         self.ready: deque[Event] = deque()
         """The events that have arrived and have not been returned yet."""
@@ -71,8 +76,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
 
         `is_connected` is False during an outage, and after the watch has ended.
         """
-        next_batch = self._next_batch
-        has_failed = next_batch is not None and next_batch.done() and _has_failed(next_batch)
+        has_failed = self._reader is not None and self._reader.has_ended
         return self._has_begun and not self.is_closed and not has_failed and self._outage.duration_s is None
 
     @property
@@ -145,43 +149,43 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         return cast("list[Existing_co]", events)
 
     async def _fetch(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        next_batch = self._next_batch or self._read_ahead()
+        reader = self._reader or self._start_reading()
+        next_batch = reader.batch
         if not next_batch.done():  # a wait would let a timeout of 0 expire, although events are there
             await asyncio.wait([next_batch])
-        if next_batch is self._next_batch and not self.is_closed:
-            self._next_batch = None
+        if next_batch is reader.batch and not self.is_closed:
             self._has_begun = True
-            self.is_closed = _has_failed(next_batch)
             self._is_past_initial = self._is_initial_fetched
-            self.ready += next_batch.result().events
-            self._is_initial_fetched |= next_batch.result().is_current
-            self.resets += next_batch.result().is_reset
-            self._read_ahead()
+            if reader.has_ended:
+                self.is_closed = True
+            batch = reader.take()
+            self.ready += batch.events
+            self._is_initial_fetched |= batch.is_current
+            self.resets += batch.is_reset
 
-    def _read_ahead(self) -> asyncio.Future[EventBatch]:
-        self._next_batch = asyncio.ensure_future(anext(self._batches))
-        self._next_batch.add_done_callback(_has_failed)  # keeps asyncio from logging an error that nobody has asked for
-        return self._next_batch
-
-    def __del__(self) -> None:
-        """Stop the background task of a watch that was dropped without close()."""
-        if (next_batch := self._next_batch) is not None and not next_batch.done() and self._pid == os.getpid():
-            with suppress(RuntimeError):  # the event loop is closed
-                next_batch.get_loop().call_soon_threadsafe(next_batch.cancel)
+    def _start_reading(self) -> ReadAhead:
+        reader = self._reader = ReadAhead(self._batches)
+        self._pid = os.getpid()
+        weakref.finalize(self, _stop_reading, reader, self._pid).atexit = False  # It may be dropped without close().
+        if self.is_closed:  # Another thread has closed the watch before it could see the reader.
+            reader.task.cancel()
+        return reader
 
     async def close(self) -> None:
         """Stop the watch. Any loop over the watch's events ends. Closing a watch twice has no effect."""
+        if not self._client_loop.closes_without_waiting(self._close_soon):
+            self._close_soon()
+            if self._reader is not None:
+                await wait_until_ended(self._reader.task)
+
+    def _close_soon(self) -> None:
         if self.is_closed:
             return
         self.is_closed = True
         self._is_initial_fetched = self.has_initial_state  # Unread events are dropped.
         self.ready.clear()
-        if self._loop is not asyncio.get_running_loop():  # The watch never started, or belongs to a parent process.
-            return
-        if self._next_batch is not None and self._next_batch.cancel():
-            await asyncio.wait([self._next_batch])
-        await self._batches.aclose()
+        if self._reader is not None:
+            _stop_reading(self._reader, self._pid)
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.begin().__await__()
@@ -201,8 +205,9 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         return event
 
 
-def _has_failed(task: asyncio.Future[EventBatch]) -> bool:
-    return task.cancelled() or task.exception() is not None
+def _stop_reading(reader: ReadAhead, pid: int) -> None:
+    if pid == os.getpid():
+        cancel_from_anywhere(reader.task)
 
 
 class Watch(Generic[Change_co, Existing_co]):
@@ -212,9 +217,7 @@ class Watch(Generic[Change_co, Existing_co]):
     watch with `close()` from any thread, or use it in a `with` block.
     """
 
-    def __init__(
-        self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any], watch: AsyncWatch[Change_co, Existing_co]
-    ) -> None:
+    def __init__(self, run: RunOnLoop, watch: AsyncWatch[Change_co, Existing_co]) -> None:
         self._run = run
         self._watch = watch
         run(watch.begin)
@@ -284,8 +287,7 @@ class Watch(Generic[Change_co, Existing_co]):
 
     def close(self) -> None:
         """Stop the watch. Any loop over the watch's events ends. Closing a watch twice has no effect."""
-        with suppress(RuntimeError, OutcomeUnknown):  # Closing the client has already closed the watch.
-            self._run(self._watch.close)
+        self._run(self._watch.close, self._watch._close_soon)
 
     def __enter__(self) -> Self:
         return self

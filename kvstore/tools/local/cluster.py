@@ -15,11 +15,11 @@ import random
 import signal
 import socket
 import sys
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvstore.storage.unpatched import monotonic
 from kvstore.tools.local.node_process import NodePlan, NodeProcess
 
 HOST = "127.0.0.1"
@@ -197,15 +197,15 @@ class LocalCluster:
             ClusterFailed: A node was not ready within `within_s` seconds.
         """
         waiting = list(names or self.names)
-        end_s = time.monotonic() + within_s
-        reported_s = time.monotonic()
+        end_s = monotonic() + within_s
+        reported_s = monotonic()
         while waiting:
             for node in map(self.processes.__getitem__, waiting):
                 if node.pid is None:
                     details = f"{await node.wait_for_exit()}{node.log_tail()}"
                     raise NodeExited(f"{node.plan.name} exited before it was ready: {details}")
             name = waiting[0]
-            now_s = time.monotonic()
+            now_s = monotonic()
             if (reason := await self.processes[name].unready_reason(only_live=only_live)) is None:
                 waiting.remove(name)
                 continue

@@ -130,7 +130,7 @@ def test_watch_resets_when_a_restored_etcd_reuses_a_version(backend: Backend) ->
             (event,) = next_events(watch)
             # The watch reads only one batch ahead, so this unread event keeps it from seeing the restore too early.
             db.put("app/key", "unread")
-            wait_until(watch._watch._next_batch.done, "the event to be read ahead")
+            wait_until(watch._watch._reader.batch.done, "the event to be read ahead")
             backend.roll_back()
             assert db.put("app/key", "other").version == lost.version
             db.put("app/key", "newest")

@@ -1,0 +1,104 @@
+"""Tracks the event loop of an asynchronous client, and closes the client's objects there if the caller cannot wait.
+
+Each object that needs closing has two methods for it. The public coroutine waits for the store. The other method works
+on any thread and never waits: it ends the object's background work, and leaves the requests to the client's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import sys
+import traceback
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from itertools import takewhile
+from typing import Any, Protocol
+
+from kvstore.backends.scheduling.shutdown import ShutdownGuard
+from kvstore.backends.scheduling.tasks import running_loop, start_background_task
+
+Cleanup = Callable[[], Coroutine[Any, Any, None]]
+
+
+class RunOnLoop(Protocol):
+    def __call__(
+        self, work: Callable[[], Coroutine[Any, Any, Any]], close_soon: Callable[[], None] | None = None
+    ) -> Any:
+        """Run a coroutine on the background loop of a synchronous client, and return its result.
+
+        A coroutine that closes an object comes with `close_soon`, which is called instead if the caller cannot wait.
+        """
+
+
+class ClientLoop:
+    """The event loop that a client was last used on. The client shares it with its locks, watches and registrations."""
+
+    _shutdown = ShutdownGuard()
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._pid = os.getpid()
+        self._queued: deque[Cleanup] = deque()
+        self._cleanups: dict[asyncio.Task[None], None] = {}
+
+    def is_bound_to(self, loop: asyncio.AbstractEventLoop | None) -> bool:
+        return loop is self._loop
+
+    @property
+    def is_running(self) -> bool:
+        """True if the loop is running in this process, on any thread."""
+        return self._loop is not None and self._pid == os.getpid() and self._loop.is_running()
+
+    def bind(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Switch to another event loop. Raise RuntimeError if the previous one is still running."""
+        if self.is_running:
+            raise RuntimeError("The client is in use on another event loop. Create one client for each running loop.")
+        self._queued = deque()
+        self._cleanups = {}
+        self._loop = loop
+        self._pid = os.getpid()
+
+    def closes_without_waiting(self, close_soon: Callable[[], None]) -> bool:
+        """Call `close_soon` and return True if the calling coroutine cannot wait for the store."""
+        if self._shutdown.closes_at_shutdown(close_soon):
+            return True
+        loop = running_loop()
+        if loop is None or (loop is not self._loop and self.is_running) or _is_coroutine_being_closed():
+            close_soon()
+            return True
+        return False
+
+    def run_soon(self, cleanup: Cleanup) -> None:
+        """Run a cleanup on the loop, unless the loop is closed or belongs to a parent process. Never block."""
+        if self._loop is not None and self._pid == os.getpid():
+            self._queued.append(cleanup)
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._start_queued)
+
+    async def finish_cleanups(self) -> None:
+        """Wait for the cleanups that run_soon() has received. A cleanup waits only for earlier ones."""
+        if self._loop is asyncio.get_running_loop():
+            self._start_queued()
+            if earlier := list(takewhile(lambda task: task is not asyncio.current_task(), self._cleanups)):
+                await asyncio.wait(earlier)
+
+    def _start_queued(self) -> None:
+        while self._queued and self._loop is asyncio.get_running_loop():
+            task = start_background_task(self._queued.popleft()(), "kvstore cleanup")
+            self._cleanups[task] = None
+            task.add_done_callback(self._cleanups.pop)
+
+
+def _is_coroutine_being_closed() -> bool:
+    """Return True during the close() of a coroutine, for example one whose task is garbage collected.
+
+    Such a coroutine must not suspend again. An asynchronous generator gets GeneratorExit too, but it may.
+    """
+    error = sys.exception()
+    if not isinstance(error, GeneratorExit):
+        return False
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return bool(frames and frames[-1].f_code.co_flags & inspect.CO_COROUTINE)

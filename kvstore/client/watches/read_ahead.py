@@ -1,0 +1,56 @@
+"""Reads the next batch of a watch in the background, while the application is busy with the previous one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+
+from kvstore.backends.events import EventBatch
+from kvstore.backends.scheduling.tasks import start_background_task
+
+
+class ReadAhead:
+    """One task that owns a generator of batches from its start to its end. Cancelling the task closes the generator.
+
+    At its end, asyncio.run() cancels all tasks and then closes all remaining asynchronous generators at once. The
+    latter fails for nested generators, which also close each other, so they must end with a task.
+    """
+
+    def __init__(self, batches: AsyncGenerator[EventBatch]) -> None:
+        self._taken = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self.batch: asyncio.Future[EventBatch] = self._loop.create_future()
+        """The next batch. The future is cancelled if the task ends before that batch arrives."""
+        self.task = start_background_task(self._read(batches), "kvstore watch")
+        self.task.add_done_callback(self._end)
+
+    @property
+    def has_ended(self) -> bool:
+        """True if no further batch will arrive."""
+        return self.batch.cancelled()
+
+    def take(self) -> EventBatch:
+        """Return the batch once it is done, and start to read the next one. Raise the error that ended the task."""
+        if self.has_ended:
+            self.task.result()
+        batch = self.batch.result()
+        self.batch = self._loop.create_future()
+        if self.task.done():
+            self.batch.cancel()
+        self._taken.set()
+        return batch
+
+    async def _read(self, batches: AsyncGenerator[EventBatch]) -> None:
+        try:
+            async for batch in batches:
+                self._taken.clear()
+                self.batch.set_result(batch)
+                await self._taken.wait()
+        except asyncio.CancelledError:  # Not `finally`, because a task that is garbage collected must not wait.
+            await batches.aclose()
+            raise
+
+    def _end(self, task: asyncio.Task[None]) -> None:
+        self.batch.cancel()
+        if not task.cancelled():
+            task.exception()  # Keeps asyncio from logging an error that nobody has asked for.
