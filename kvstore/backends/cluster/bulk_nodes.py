@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from functools import cached_property
 
 from kvstore.api.rate_limits import is_rate_limited, retry_after_s
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.scheduling import waits
 from kvstore.errors import Overloaded
 
 log = logging.getLogger("kvstore.client")
 
 
 class BulkNodes(Nodes):
-    """A client whose requests outlast their timeout at a rate limit, for as long as the transfer makes progress.
+    """An asynchronous client whose requests outlast their timeout at a rate limit, while the transfer makes progress.
 
     One batch can use up a token's rate for longer than the timeout, and concurrent requests can keep overtaking one
     that waits. A request therefore gives up only if no other has succeeded since it last ran out of time.
@@ -22,17 +23,35 @@ class BulkNodes(Nodes):
 
     _successes = 0
 
+    @cached_property
+    def _in_progress(self) -> set[asyncio.Future[None]]:
+        """A future for each request that is within its timeout, which completes when the request succeeds or fails."""
+        return set()
+
     async def send(self, request: Request, timeout_s: float) -> NodeResponse:
         successes_seen = 0
         while True:
             try:
-                response = await super().send(request, timeout_s)
+                return await self._send_and_count(request, timeout_s)
             except Overloaded as error:
-                if not is_rate_limited(error) or self._successes == successes_seen:
+                if not is_rate_limited(error):
+                    raise
+                retry_at_s = self.now_s() + retry_after_s(error)
+                if self._successes == successes_seen and self._in_progress:
+                    await asyncio.wait(self._in_progress)  # One of them may be the batch that has used up the rate.
+                if self._successes == successes_seen:
                     raise
                 successes_seen = self._successes
                 log.info("waiting %.1f s for the rate limit of the access token", retry_after_s(error))
-                await waits.sleep(retry_after_s(error))
-            else:
-                self._successes += 1
-                return response
+                await asyncio.sleep(retry_at_s - self.now_s())
+
+    async def _send_and_count(self, request: Request, timeout_s: float) -> NodeResponse:
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._in_progress.add(ended)
+        try:
+            response = await super().send(request, timeout_s)
+            self._successes += 1
+            return response
+        finally:
+            self._in_progress.remove(ended)
+            ended.set_result(None)
