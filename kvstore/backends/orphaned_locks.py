@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 
+from kvstore.backends.scheduling import timers
 from kvstore.errors import OutcomeUnknown
 
 RETRY_S = 0.2
@@ -63,7 +64,7 @@ class OrphanedLocks:
         task = self._task
         if task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop():
             try:
-                await asyncio.wait([task], timeout=grace_s if self._needs_grace else 0)
+                await timers.wait([task], grace_s if self._needs_grace else 0)
             finally:
                 task.cancel()
             await asyncio.wait([task])
@@ -73,7 +74,7 @@ class OrphanedLocks:
         with suppress(RuntimeError):  # The client was closed.
             while pending:
                 if all(pending.values()):
-                    await asyncio.sleep(RETRY_S)
+                    await timers.sleep(RETRY_S)
                 for release in sorted(pending, key=pending.__getitem__):
                     if await release():
                         pending.pop(release, None)

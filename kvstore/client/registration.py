@@ -15,6 +15,7 @@ from typing import Self
 
 from msgspec.structs import replace
 
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, start_background_task, wait_until_ended
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
@@ -90,7 +91,8 @@ class AsyncRegistration:
         except asyncio.CancelledError:
             try:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self.close(), CANCEL_CLEANUP_S)
+                    async with timers.timeout(CANCEL_CLEANUP_S):
+                        await self.close()
             finally:
                 self._started.discard(self)
                 first_write.cancel()
@@ -123,9 +125,10 @@ class AsyncRegistration:
 
     def _stop_renewing(self) -> bool:
         """End the renewals, from any thread. Return False if this process was not renewing the key."""
-        if self not in self._started or self._pid != os.getpid():
-            return False
+        is_renewing = self in self._started and self._pid == os.getpid()
         self._started.discard(self)
+        if not is_renewing:
+            return False
         if self._task is not None:
             cancel_from_anywhere(self._task)
         return True
@@ -151,7 +154,7 @@ class AsyncRegistration:
         pause_s = self._written_s + interval_s - monotonic()
         was_registered = True
         while self in self._started:
-            await asyncio.sleep(pause_s)
+            await timers.sleep(pause_s)
             began_s = monotonic()
             try:
                 await self._renew(store, options)

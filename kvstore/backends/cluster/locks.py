@@ -28,6 +28,7 @@ from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
+from kvstore.backends.scheduling import timers
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
 from kvstore.values import LockLease
@@ -91,7 +92,7 @@ class HttpLocks:
                 cause = "rate limit exceeded" if is_rate_limited(error) else "cluster unavailable"
                 log.log(level, "%s; still waiting for the lock %r: %s", cause, name, error)
                 has_warned = True
-                await asyncio.sleep(RETRY_S)
+                await timers.sleep(RETRY_S)
             left_s = max(deadline_s - now_s(), 0.001)
 
     async def release(self, name: str, token: str, timeout_s: float) -> None:

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from kvstore.backends.engines.engine import Cell, Engine, Write
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.server_clock import wall_ms
+from kvstore.backends.scheduling import timers
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import (
@@ -177,7 +178,7 @@ class EngineCall:
 
     async def _attempt(self, attempt_timeout_s: float, work: Awaitable[T]) -> T:
         try:
-            async with asyncio.timeout(min(attempt_timeout_s, self.remaining_s)):
+            async with timers.timeout(min(attempt_timeout_s, self.remaining_s)):
                 return await work
         except TimeoutError:
             self._attempt_timeout_s = attempt_timeout_s * 1.5
@@ -193,7 +194,7 @@ class EngineCall:
         ):
             raise error
         if self.remaining_s > 2 * self._pause_s:
-            await asyncio.sleep(BACKOFF.with_jitter(self._pause_s, random.uniform))
+            await timers.sleep(BACKOFF.with_jitter(self._pause_s, random.uniform))
             self._pause_s = BACKOFF.next_delay_s(self._pause_s)
         elif isinstance(error, OutcomeUnknown):
             detail = (

@@ -5,13 +5,13 @@ A store without the version key has version 1, because the first release did not
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 
 import msgspec
 
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Engine, Write
+from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
 from kvstore.storage.unpatched import monotonic
 
@@ -61,7 +61,7 @@ class LayoutVersion:
             return
         self._is_missing = False
         with suppress(KvstoreError, TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with timers.timeout(timeout_s):
                 await engine.commit(
                     {layout.FORMAT: 0}, [Write(layout.FORMAT, msgspec.json.encode(_StoredVersion(VERSION)))]
                 )

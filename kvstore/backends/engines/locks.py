@@ -21,6 +21,7 @@ from kvstore.backends.engines.calls import BACKOFF, RETRYABLE_ERRORS, EngineCall
 from kvstore.backends.engines.engine import Cell, Write
 from kvstore.backends.engines.reads import scan_all
 from kvstore.backends.engines.server_clock import wall_ms
+from kvstore.backends.scheduling import timers
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire, after_break
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
@@ -134,7 +135,7 @@ class EngineLockWaiter:
                         self.was_reached |= not isinstance(error, NoNodeReachable)
                         if not self.was_reached or self._remaining_s <= 0:
                             raise
-                        await asyncio.sleep(BACKOFF.max_s)
+                        await timers.sleep(BACKOFF.max_s)
                         self._call.reset_deadline()
         finally:
             if self._watch_task is not None:
@@ -213,7 +214,7 @@ class EngineLockWaiter:
         if self._watch_task is None or self._watch_task.done():
             self._watch_task = asyncio.get_running_loop().create_task(self._watch())
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(WAITER_RENEW_S, self._remaining_s)):
+            async with timers.timeout(min(WAITER_RENEW_S, self._remaining_s)):
                 while await self._changed_keys.get() not in claim_keys:
                     pass
         self._call.reset_deadline()

@@ -7,7 +7,6 @@ restore_detection.py). Ids from earlier releases lack those parts, and are accep
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -20,6 +19,7 @@ from kvstore.backends.engines.engine import Change, Compacted
 from kvstore.backends.engines.expiry import ExpiryTracker
 from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint, with_previous_values
 from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.scheduling import timers
 from kvstore.errors import ReadFailed
 from kvstore.storage.ballot import version_text
 
@@ -68,7 +68,7 @@ async def changes(call: EngineCall, prefix: bytes, after: str | None, with_value
         except (*RETRYABLE_ERRORS, ReadFailed) as error:
             has_failed = True
             yield EventBatch((), error=error)
-            await asyncio.sleep(BACKOFF.max_s)
+            await timers.sleep(BACKOFF.max_s)
 
 
 class _Cursor:

@@ -6,12 +6,12 @@ so even a hundred waiters hardly slow down the holder.
 
 from __future__ import annotations
 
-import asyncio
 import random
 from contextlib import suppress
 
 from kvstore.api.error_mapping import lock_held_error
 from kvstore.backends.file.register import LockRegister
+from kvstore.backends.scheduling import timers
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
@@ -87,7 +87,7 @@ class FileLockWaiter:
 
     async def _poll_until_ready(self, timeout_s: float) -> None:
         while not self._is_ready() and (remaining_s := self._remaining_s()) > 0:
-            await asyncio.sleep(min(self._pause_s(), remaining_s))
+            await timers.sleep(min(self._pause_s(), remaining_s))
             try:
                 await self._lock.read_state(timeout_s)
             except NotChanged as error:

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
-from kvstore.backends.scheduling import waits
+from kvstore.backends.scheduling import timers, waits
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.errors import KvstoreError
 from kvstore.storage.shared_file.errors import FileBusy, busy_in_this_process
@@ -127,7 +127,7 @@ class TransactionRunner:
         state.worker = state.worker or WorkerThread("kvstore file")
         finished = state.worker.submit(function)
         try:
-            await asyncio.wait([finished], timeout=max(timeout_s, 0))
+            await timers.wait([finished], max(timeout_s, 0))
             if not finished.done() and may_give_up():
                 raise busy_in_this_process()
             return await finished  # The transaction has started and will finish soon.

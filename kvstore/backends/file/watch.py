@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
@@ -11,6 +10,7 @@ from typing import Any
 
 from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.file import entries
+from kvstore.backends.scheduling import timers
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.errors import ReadTimedOut
 from kvstore.storage.ballot import version_text
@@ -50,7 +50,7 @@ async def changes(
             yield EventBatch((), id=_event_id(position), error=error)
             continue
         if position == previous and not is_blocked:
-            await asyncio.sleep(POLL_S)
+            await timers.sleep(POLL_S)
         else:
             is_blocked = False
             yield EventBatch(batch.events, batch.is_reset, _event_id(position), is_current=position[0] >= newest[0])

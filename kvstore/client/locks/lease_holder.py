@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Self, TypeVar
 
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import start_background_task, wait_until_ended
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop
@@ -192,10 +193,10 @@ class AsyncLeaseHolder:
         renewer = self._require_held()
         while renewer is self._renewer and renewer.is_held and renewer.left_s > margin_s:
             with suppress(TimeoutError):
-                async with asyncio.timeout(renewer.left_s - margin_s):
+                async with timers.timeout(renewer.left_s - margin_s):
                     await renewer.has_ended.wait()
                 if renewer is self._renewer and renewer.is_held:  # the client was closed, and the lease is running out
-                    await asyncio.sleep(renewer.left_s - margin_s)
+                    await timers.sleep(renewer.left_s - margin_s)
 
     async def give_back(self) -> None:
         """Release the lock. `give_back()` implements `release()` and `resign()`, and raises the same errors.
@@ -298,7 +299,7 @@ class AsyncLeaseHolder:
             except TEMPORARY_ERRORS:
                 if self._clock() + RETRY_S >= end_s:
                     raise
-                await asyncio.sleep(RETRY_S)
+                await timers.sleep(RETRY_S)
                 continue
             if renewer.is_held:
                 return renewer

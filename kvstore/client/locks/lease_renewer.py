@@ -16,6 +16,7 @@ import logging
 import os
 from collections.abc import Callable
 
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, start_background_task, wait_until_ended
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
@@ -94,7 +95,7 @@ class LeaseRenewer:
         if not self.is_held:
             raise self.lost_error()
         try:
-            async with asyncio.timeout(left_s):
+            async with timers.timeout(left_s):
                 await self._store.renew(self.lease.name, self.lease.token, timeout_s=min(left_s, self._store.timeout_s))
         except LockLost as error:
             self._lost_because = "its renewal was rejected"
@@ -122,7 +123,7 @@ class LeaseRenewer:
     async def _renew_until_lost(self) -> None:
         pause_s = self.due_in_s
         while not self._is_stopped:
-            await asyncio.sleep(pause_s)
+            await timers.sleep(pause_s)
             pause_s = await self._try_renewal()
             if not self.is_held and not self._is_stopped:
                 self._lost_because = self._lost_because or "its lease expired before it could be renewed"

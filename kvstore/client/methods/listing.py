@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.list_pages import LARGE_PAGE_FACTOR
 from kvstore.backends import snapshots
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere
 from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, PrefetchingStore, ReceivedPage, StoreOpener
 from kvstore.values import Entry, ListPage
@@ -68,7 +69,7 @@ class KeyPager:
 
         Close the generator to cancel the request for that page.
         """
-        now_s = asyncio.get_running_loop().time
+        now_s = timers.clock_of(asyncio.get_running_loop())
         prefetch: asyncio.Task[ReceivedPage] | None = None
         consumed_pages = 0
         seconds_per_entry = 0.0

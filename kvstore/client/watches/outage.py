@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable
 from typing import TypeVar
 
 from kvstore.api.rate_limits import RATE_LIMITED, is_rate_limited
+from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, Overloaded, Unavailable
 from kvstore.storage.unpatched import monotonic
 
@@ -27,7 +27,7 @@ class Outage:
         self._limit_s = limit_s
         self._began_s: float | None = None
         self._error: KvstoreError | None = None
-        self._warning: asyncio.TimerHandle | None = None
+        self._warning: timers.Timer | None = None
         self._has_warned = False
 
     @property
@@ -41,7 +41,7 @@ class Outage:
         self._error = error
         if self._began_s is None:
             self._began_s = monotonic()
-            self._warning = asyncio.get_running_loop().call_later(WARN_AFTER_S, self._warn)
+            self._warning = timers.call_later(WARN_AFTER_S, self._warn)
 
     def succeeded(self) -> None:
         """Record a response from the store, which ends the outage if there is one."""
@@ -63,7 +63,7 @@ class Outage:
         if self._limit_s is None or (duration_s := self.duration_s) is None:
             return await attempt
         try:
-            async with asyncio.timeout(self._limit_s - duration_s):
+            async with timers.timeout(self._limit_s - duration_s):
                 return await attempt
         except TimeoutError:
             if is_rate_limited(self._error):

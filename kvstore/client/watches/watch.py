@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.events import Event
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, wait_until_ended
 from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
@@ -122,7 +123,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
                 closed.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(optional(to_seconds, "timeout", timeout)):
+            async with timers.timeout(optional(to_seconds, "timeout", timeout)):
                 while not self.ready and not self.is_closed:
                     await self._fetch()
         return cast("Change_co", self.ready.popleft()) if self.ready else None

@@ -11,7 +11,6 @@ before the snapshot, which makes a node send the current state of each key that 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -24,6 +23,7 @@ from msgspec.structs import replace
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
 from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.scheduling import timers
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
 from kvstore.errors import NoNodeReachable, ReadFailed, Unavailable
@@ -232,7 +232,7 @@ class WatchedKeys:
                 return (await read(),)
             except (Unavailable, NoNodeReachable, ReadFailed) as error:
                 self._outage.failed(error)
-                await asyncio.sleep(RETRY_S)
+                await timers.sleep(RETRY_S)
                 return None
 
         while (result := await self._outage.within_limit(attempt())) is None:
