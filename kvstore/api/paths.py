@@ -37,6 +37,8 @@ WHOAMI = "/v1/whoami"
 SNAPSHOTS = "/v1/snapshots"
 RESTORE = "/v1/restore"
 ACCEPT_PARTIAL = f"{RESTORE}/accept-partial"
+COPY_MARKS = "/v1/copy-marks"
+COPY_SOURCES = "/v1/copy-sources"
 LIVE = "/livez"
 EVENT_STREAM = "text/event-stream"
 CALLS = "/v1/calls"
@@ -53,6 +55,8 @@ UNKNOWN_PATH_DETAIL = "Nothing is served under this path; see /openapi.json."
 An unknown path and a missing key both have the code `not-found`. Clients of every release tell them apart by this text,
 so it must stay byte for byte.
 """
+VALUE_LENGTH = "KV-Value-Length"
+"""The response header with the size of a value. A proxy may drop Content-Length, and then break off unnoticed."""
 
 
 def is_generated_key(idempotency_key: str | None) -> bool:

@@ -26,14 +26,15 @@ async def send_skipping_older_nodes(
 
     By default that error is 404, which suits only a path without a key.
     """
-    for _ in nodes.endpoints[1:]:
+    tried = 0
+    while True:
         try:
             return await nodes.send(request, timeout_s)
         except KvstoreError as error:
-            if not is_from_older_node(error):
+            tried += 1
+            if not is_from_older_node(error) or tried >= len(nodes.node_endpoints):
                 raise
             nodes.deprioritize(nodes.first_endpoint(None, request.is_weak))
-    return await nodes.send(request, timeout_s)
 
 
 async def send_with_new_listing_options(

@@ -18,6 +18,7 @@ from kvstore.api import addresses
 from kvstore.api.connection_problems import PROTOCOL, combined_problem_fields
 from kvstore.backends.cluster.transport.connection_errors import IF_NO_TLS
 from kvstore.backends.cluster.transport.connections import Connections
+from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
 from kvstore.backends.engines.address import Address
 from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, Write
 from kvstore.backends.engines.etcd_gateway import (
@@ -32,7 +33,9 @@ from kvstore.backends.engines.etcd_gateway import (
     response_revision,
 )
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
+from kvstore.backends.scheduling.race import Race
 from kvstore.backends.tls_errors import NO_TLS
+from kvstore.storage.unpatched import monotonic
 
 T = TypeVar("T")
 
@@ -43,7 +46,7 @@ HEAD_START_S = 0.05
 PROBE_TIMEOUT_S = 5.0
 """The timeout of the request that checks whether a member is up."""
 WATCH_IDLE_S = 1.0
-"""The time that a watch stream may be silent before its member is probed. It is also the timeout of that probe."""
+"""The time that a watch stream may be silent before its member is probed. A near member gets as long to respond."""
 WALK_KEYS_MAX = 4_000
 """If an etcd range request matches more keys than this, the scan requests a smaller key range next.
 
@@ -74,16 +77,20 @@ class Etcd:
     def __init__(self, address: Address) -> None:
         self._address = address
         scheme = "https" if address.has_tls else "http"
-        self._members = [f"{scheme}://{addresses.HostPort(host, port or PORT)}" for host, port in address.members]
-        """The URLs of the members. Requests go to the first URL."""
+        self._urls = [f"{scheme}://{addresses.HostPort(host, port or PORT)}" for host, port in address.members]
+        self._members = list(self._urls)
+        """An endpoint for each address of the URLs. Requests go to the first."""
+        self._probe_s = 0.0
+        """How long the probe took that chose the current member."""
         self._is_chosen = False
         self._choosing = asyncio.Lock()
         self._token: str | None = None
         self.replicas = 0
         self.clock_offset_ms = 0
+        self.cluster_id = ""
         self._revision = 0
         self._scan_depths: dict[bytes, tuple[int, int]] = {}
-        self._http = Connections(self._members, address.credentials)
+        self._http = Connections(self._urls, address.credentials)
         self._http.open()
 
     async def ready(self) -> None:
@@ -105,7 +112,7 @@ class Etcd:
         try:
             listed = await self._call("cluster/member/list", {}, needs_leader=False)
         except errors.NotAllowed:  # etcd 3.4.42, 3.5.28 and 3.6.9 list their members only to root.
-            return len(set(self._members))
+            return len(set(self._urls))
         return sum(not member.get("isLearner") for member in listed["members"])
 
     async def close(self) -> None:
@@ -291,6 +298,7 @@ class Etcd:
             self._fail_over_from(member)
             raise
         self._revision = max(self._revision, response_revision(result))
+        self.cluster_id = str(result.get("header", {}).get("cluster_id", self.cluster_id))
         return result
 
     def _post(
@@ -323,38 +331,59 @@ class Etcd:
             self._fail_over_from(member)
             raise
         except errors.NoNodeReachable as fault:
-            self._fail_over_from(member)
-            raise errors.Unavailable(f"Cannot connect to {member} ({fault}). Nothing was sent. Try again.") from fault
+            self._lose_connection(member, token)
+            raise errors.Unavailable(
+                f"Cannot connect to {url_of(member)} ({fault}). Nothing was sent. Try again."
+            ) from fault
         except (aiohttp.ClientError, OSError) as error:
-            self._fail_over_from(member)
+            self._lose_connection(member, token)
             raise errors.OutcomeUnknown(
-                f"the connection to {member} was lost before the response was complete"
+                f"the connection to {url_of(member)} was lost before the response was complete"
             ) from error
+
+    def _lose_connection(self, member: str, token: str | None) -> None:
+        """Fail over, and log in again. An etcd that is back in an earlier state never responds to a later login."""
+        self._fail_over_from(member)
+        if token and self._token == token:
+            self._token = None
 
     def _fail_over_from(self, member: str) -> None:
         if self._members[0] == member:
             self._members = [*self._members[1:], member]
             self._is_chosen = False
+            self._http.addresses.note_failure(member)
 
     async def _choose_member(self) -> None:
-        async def probe_after_delay(index: int, member: str) -> tuple[str, errors.KvstoreError | None]:
-            await asyncio.sleep(index * HEAD_START_S)
-            return member, await self._probe(member)
+        failures: dict[str, errors.KvstoreError] = {}
 
-        probes = [asyncio.ensure_future(probe_after_delay(index, member)) for index, member in enumerate(self._members)]
-        failures = {}
-        try:
-            for probe in asyncio.as_completed(probes):
-                member, error = await probe
-                if error is None:
-                    self._members.sort(key=lambda other: other != member)
-                    self._is_chosen = True
-                    return
+        def untried() -> dict[str, float]:
+            current = [each for url in self._urls for each in self._http.addresses.node_endpoints(url)]
+            self._members = [each for each in dict.fromkeys(self._members + current) if each in current]
+            return {member: 0.0 for member in self._members if member not in failures}
+
+        async def attempt(member: str) -> str | None:
+            began_s = monotonic()
+            try:
+                if not await self._http.addresses.is_one_node(member, PROBE_TIMEOUT_S):
+                    return None
+                error = await self._probe(member)
+            except errors.NoNodeReachable as unresolved:
+                error = unresolved
+            if error is not None:
                 failures[member] = error
+                return None
+            self._probe_s = monotonic() - began_s
+            return member
+
+        race = Race(attempt, HEAD_START_S)
+        try:
+            chosen = await race.first_result(untried)
         finally:
-            for task in probes:
-                task.cancel()
-        raise _unreachable_error(failures)
+            await race.stop()
+        if chosen is None:
+            raise _unreachable_error(failures)
+        self._members.sort(key=lambda other: other != chosen)
+        self._is_chosen = True
 
     async def _probe(self, member: str) -> errors.KvstoreError | None:
         try:
@@ -377,7 +406,9 @@ class Etcd:
                 task.exception()  # Retrieve the exception, so that asyncio does not log it after a timeout.
 
     async def _require_alive(self, member: str) -> None:
-        async with asyncio.timeout(WATCH_IDLE_S):
+        async with asyncio.timeout(
+            WATCH_IDLE_S + min(4 * self._probe_s, PROBE_TIMEOUT_S)
+        ):  # The member may be far away.
             if await self._probe(member):
                 raise TimeoutError
 
@@ -398,7 +429,7 @@ class Etcd:
 
 
 def _unreachable_error(failures: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReachable:
-    reasons = "; ".join(f"{member}: {error}" for member, error in failures.items())
+    reasons = "; ".join(f"{url}: {reason}" for url, reason in reasons_by_url(failures).items())
     for node_advice, etcd_advice in _ADVICE.items():
         reasons = reasons.replace(node_advice, etcd_advice)
     return errors.NoNodeReachable(

@@ -68,14 +68,13 @@ async def sleep(seconds: float) -> None:
     await (suspend(monotonic() + seconds) if is_blocking() else asyncio.sleep(seconds))
 
 
-async def wait(tasks: Collection[Task[Any]], timeout_s: float | None = None) -> None:
+async def wait(tasks: Collection[Task[Any]], timeout_s: float = math.inf) -> None:
     """Wait until one of the tasks is done or the timeout has passed. The wait never cancels a task."""
     if is_blocking():
-        deadline_s = math.inf if timeout_s is None else monotonic() + timeout_s
-        await suspend(deadline_s, awaited=cast("Collection[BlockingTask]", tasks))
+        await suspend(monotonic() + timeout_s, awaited=cast("Collection[BlockingTask]", tasks))
     else:
         futures = cast("Collection[asyncio.Future[Any]]", tasks)
-        await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(futures, timeout=None if timeout_s == math.inf else timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
 
 async def stop(tasks: Collection[Task[Any]]) -> None:

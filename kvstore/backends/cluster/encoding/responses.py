@@ -20,6 +20,7 @@ from kvstore.api.operations import spec_of
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
 from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.cluster.transport.node_endpoints import url_of
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
 from kvstore.values import (
@@ -120,8 +121,8 @@ def decode_response(response: NodeResponse, decoder: ResponseDecoder[Result], *,
 def describe_foreign_response(response: NodeResponse) -> str:
     """Return the start of the error message for a response that is not in the format of the kvstore API."""
     return (
-        f"Unexpected response (HTTP {response.status}) from {response.endpoint}: the server is not a kvstore node, or "
-        "is a proxy that cannot reach one"
+        f"Unexpected response (HTTP {response.status}) from {url_of(response.endpoint)}: the server is not a "
+        "kvstore node, or is a proxy that cannot reach one"
     )
 
 

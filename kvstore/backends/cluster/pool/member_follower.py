@@ -23,8 +23,10 @@ import msgspec
 
 from kvstore.api.node_identity import Identity
 from kvstore.backends.cluster.pool.known_members import KnownMembers, Report
-from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
+from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, LivenessProbe
 from kvstore.backends.cluster.transport.connections import Connections
+from kvstore.backends.cluster.transport.node_endpoints import url_of
+from kvstore.backends.scheduling.race import first_result_of
 from kvstore.errors import NoNodeReachable
 
 POLL_INTERVAL_S = 2.0
@@ -55,7 +57,10 @@ class Pool(Protocol):
         """Send new requests to these endpoints."""
 
     def random_endpoint(self) -> str:
-        """Return one of the endpoints in use."""
+        """Return the endpoint of one of the nodes in use."""
+
+    def endpoints_of(self, url: str) -> list[str]:
+        """Return the endpoints of the nodes behind one URL."""
 
     async def fetch_overview(self, endpoint: str, timeout_s: float) -> bytes | None:
         """Return the body of the node's response to GET /v1/cluster, or None if the request fails."""
@@ -102,7 +107,9 @@ class MemberFollower:
         """Raise NoNodeReachable unless a request may be sent to this endpoint. Probe the node if necessary."""
         if self.is_verified(endpoint):
             return
-        if problem := await self._pool.liveness.probe(endpoint, timeout_s) or self._identity_problem(endpoint):
+        if (error := await self._pool.liveness.probe(endpoint, timeout_s)) is not None:
+            raise error
+        if problem := self._identity_problem(endpoint):
             raise NoNodeReachable(problem)
 
     def note_probe(self, endpoint: str, headers: Mapping[str, str] | None) -> None:
@@ -121,7 +128,7 @@ class MemberFollower:
     def _identity_problem(self, endpoint: str) -> str | None:
         """Return why the last probe does not allow requests to this endpoint, or None if it does."""
         identity = self._identities.get(endpoint)
-        is_configured = endpoint in self._configured
+        is_configured = url_of(endpoint) in self._configured
         if identity is None:
             # A node of an older release can be identified only by its report, which is safe to request without a token.
             is_harmless = endpoint in self._identities and not self._pool.connections.credentials.headers()
@@ -141,7 +148,7 @@ class MemberFollower:
 
     def _schedule_refresh(self, endpoint: str) -> None:
         """Schedule a refresh, unless the last refresh has already found that only other endpoints work."""
-        if (endpoint in self._responding or not self._responding) and not self._refresh_needed.is_set():
+        if (url_of(endpoint) in self._responding or not self._responding) and not self._refresh_needed.is_set():
             with suppress(RuntimeError):  # Another thread has closed the client and its loop.
                 self._pool.loop.call_soon_threadsafe(self._refresh_needed.set)
 
@@ -178,7 +185,7 @@ class MemberFollower:
             await self.verify(endpoint, POLL_INTERVAL_S)
             source = self._identities.get(endpoint) or await self._load_report(endpoint)
             epoch = source.epoch if source else None
-        if (epoch is not None) != (endpoint in self._responding) or (epoch or 0) > self.known.epoch:
+        if (epoch is not None) != (url_of(endpoint) in self._responding) or (epoch or 0) > self.known.epoch:
             self._refresh_needed.set()
 
     async def _refresh(self) -> None:
@@ -188,7 +195,7 @@ class MemberFollower:
         foreign: set[str] = set()
         while endpoints := [endpoint for endpoint in self._addresses() if endpoint not in asked]:
             asked.update(endpoints)
-            loaded = await asyncio.gather(*map(self._load_report, endpoints))
+            loaded = await asyncio.gather(*map(self._load_first_report, endpoints))
             for endpoint, report in zip(endpoints, loaded, strict=True):
                 if report is not None and self._is_from_own_cluster(endpoint, report, reports.values()):
                     reports[endpoint] = report
@@ -216,6 +223,14 @@ class MemberFollower:
         return (
             report.epoch > 0 and report.cluster_id == cluster_id and (endpoint in self._configured or is_known_member)
         )
+
+    async def _load_first_report(self, url: str) -> Report | None:
+        """Return the report of the first node behind a URL that sends one."""
+        try:
+            await self._pool.connections.addresses.is_one_node(url, REPORT_TIMEOUT_S)
+        except NoNodeReachable:
+            return None
+        return await first_result_of(self._pool.endpoints_of(url), self._load_report, PROBE_TIMEOUT_S)
 
     async def _load_report(self, endpoint: str) -> Report | None:
         body = await self._pool.fetch_overview(endpoint, REPORT_TIMEOUT_S)

@@ -22,6 +22,7 @@ from kvstore.backends.cluster.pool.request_ids import RequestIds
 from kvstore.backends.cluster.transport.blocking import BlockingTransport
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.cluster.transport.node_endpoints import url_of
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import Credentials
@@ -64,7 +65,12 @@ class NodePool:
         self.connections = Connections(endpoints, credentials)
         self._configured = self.connections.endpoints
         self.endpoints = self._configured
-        """The endpoints that receive requests. They change only if the client follows the cluster's members."""
+        """The URLs that receive requests. They change only if the client follows the cluster's members."""
+        self.node_endpoints = self.endpoints
+        """The same, but with an endpoint for each address of a host name (see transport/node_endpoints.py)."""
+        self.addresses = self.connections.addresses
+        self.addresses.on_change = self._update_node_endpoints
+        self._open_loop: asyncio.AbstractEventLoop | None = None
         self.follower: MemberFollower | None = None
         self.retry = retry
         self.random = source or random.Random()
@@ -75,8 +81,8 @@ class NodePool:
         """The clock of all deadlines. Once the pool is open on an event loop, it is that loop's clock."""
         self.liveness = LivenessProbe(self._probe)
         self.ids = RequestIds()
-        self._open_ports = OpenPorts(lambda: len(self.endpoints) > 1)
-        self.blocking = BlockingTransport(self.connections.addresses, credentials, self.ids.note_time, self._open_ports)
+        self._open_ports = OpenPorts(lambda: len(self.node_endpoints) > 1)
+        self.blocking = BlockingTransport(self.addresses, credentials, self.ids.note_time, self._open_ports)
         self.connections.blocking = self.blocking
         self._preferred = self.endpoints[0]
         self.was_reached = False
@@ -106,15 +112,24 @@ class NodePool:
     def use_endpoints(self, endpoints: tuple[str, ...]) -> None:
         """Send new requests to these endpoints. Attempts in progress continue at their nodes."""
         self.endpoints = endpoints
-        self.connections.endpoints = endpoints
+        self._update_node_endpoints()
+
+    def _update_node_endpoints(self) -> None:
+        endpoints = tuple(endpoint for url in self.endpoints for endpoint in self.addresses.node_endpoints(url))
+        self.node_endpoints = endpoints
         if self._preferred not in endpoints:
-            self._preferred = self.random_endpoint()
+            url = url_of(self._preferred)
+            self._preferred = next((each for each in endpoints if url_of(each) == url), None) or self.random_endpoint()
         if self._router is not None:
             self._router.use_endpoints(endpoints)
+        elif (router := self._new_router()) is not None:
+            if self._open_loop is not None:
+                router.open(self._open_loop)
+            self._router = router
 
     def random_endpoint(self) -> str:
-        """Return one of the endpoints in use."""
-        return self.random.choice(self.endpoints)
+        """Return the endpoint of one of the nodes in use."""
+        return self.random.choice(self.node_endpoints)
 
     def open(self) -> None:
         """Prepare for requests on the running event loop. Blocking calls need no preparation.
@@ -122,12 +137,10 @@ class NodePool:
         Call this method again on a new loop if the previous loop has ended or belongs to a parent process.
         """
         self.reset_if_forked()
-        self.loop = asyncio.get_running_loop()
+        self.loop = self._open_loop = asyncio.get_running_loop()
         self.now_s = self.loop.time
         self.liveness.open(self.loop)
-        self.pipeline = Pipeline(
-            self.connections.addresses, self.connections.credentials, self.ids.note_time, self._open_ports
-        )
+        self.pipeline = Pipeline(self.addresses, self.connections.credentials, self.ids.note_time, self._open_ports)
         self.connections.open(self.pipeline)
         self.connections.add_close_callback(self.pipeline.close)
         self.connections.add_close_callback(self.blocking.close)
@@ -144,14 +157,15 @@ class NodePool:
 
     def _reset(self) -> None:
         self.blocking.reset_after_fork()
+        self._open_loop = None
         self._router = self._new_router()
 
     def _new_router(self) -> Router | None:
-        if not self._routing or (len(self.endpoints) == 1 and self.follower is None):
+        if not self._routing or (len(self.node_endpoints) == 1 and self.follower is None):
             return None
         from kvstore.backends.cluster.routing.router import Router  # noqa: PLC0415
 
-        return Router(self.endpoints, self.fetch_overview, self._ping)
+        return Router(self.node_endpoints, self.fetch_overview, self._ping)
 
     async def close(self) -> None:
         """Close the connections. Requests in progress fail."""
@@ -200,6 +214,11 @@ class NodePool:
             others.sort(key=nearest.rank)
         yield from others
 
+    def endpoints_of(self, url: str) -> list[str]:
+        """Return the endpoints of the nodes behind one URL, starting with the one that last worked."""
+        endpoints = self.addresses.node_endpoints(url)
+        return sorted(endpoints, key=self.liveness.last_response_s, reverse=True)
+
     @property
     def is_measuring(self) -> bool:
         """True if a blocking call may have to call finish_measuring() before it returns."""
@@ -212,13 +231,13 @@ class NodePool:
 
     def _endpoints_from(self, first: str) -> tuple[str, ...]:
         """Return all endpoints in use, rotated to start at `first` if that is still one of them."""
-        endpoints = self.endpoints
+        endpoints = self.node_endpoints
         start = endpoints.index(first) if first in endpoints else 0
         return endpoints[start:] + endpoints[:start]
 
-    def note_response(self, response: NodeResponse) -> None:
+    def note_response(self, response: NodeResponse, took_s: float = 0.0) -> None:
         """Update a node's state from its response: its liveness, its routing entry, and whether it is stopping."""
-        self.liveness.note_response(response.endpoint)
+        self.liveness.note_response(response.endpoint, took_s)
         self.was_reached = self.was_reached or response.status != MISDIRECTED
         if self._router is not None:
             self._router.note_response(response.endpoint, response.headers)
@@ -230,6 +249,7 @@ class NodePool:
     def deprioritize(self, endpoint: str) -> None:
         """If new requests currently try this endpoint first, make them try the next endpoint first instead."""
         self._prefer_another(endpoint)
+        self.addresses.note_failure(endpoint)
         if self._router is not None:
             self._router.note_failure(endpoint)
 
@@ -263,9 +283,8 @@ class NodePool:
         else:
             self.stopping.discard(response.endpoint)
 
-    async def _probe(self, endpoint: str, timeout_s: float) -> str | None:
-        """Probe a node. Return None if the node responds or closes the connection in time, and otherwise an error
-        message.
+    async def _probe(self, endpoint: str, timeout_s: float, connect_s: float) -> KvstoreError | None:
+        """Probe a node. Return None if the node responds or closes the connection in time, and otherwise the error.
 
         The probe carries no access token, because a node delays its response to an invalid token.
         """
@@ -274,16 +293,18 @@ class NodePool:
         is_refused = False
         try:
             sent_s = self.now_s()
-            response = await self.connections.send(endpoint, "GET", LIVE, timeout_s, headers=headers, with_token=False)
+            response = await self.connections.send(
+                endpoint, "GET", LIVE, timeout_s, headers=headers, with_token=False, connect_s=connect_s
+            )
             self.ids.note_time(endpoint, response.headers, self.now_s() - sent_s)
             self._note_stopping(response)
         except ReadFailed as error:
-            return str(error) if isinstance(error, ReadTimedOut) else None
+            return error if isinstance(error, ReadTimedOut) else None
         except NoNodeReachable as error:
             is_refused = isinstance(error.__cause__, ConnectionRefusedError)
             # A node at its connection limit closes new connections, but is alive. A permanent error, such as a wrong
             # address, is left for the real request to report.
-            return None if {"is_there", "is_lasting"} & set(error.fields) else str(error)
+            return None if {"is_there", "is_lasting"} & set(error.fields) else error
         finally:
             self._was_refused[endpoint] = is_refused
             if self.follower is not None:

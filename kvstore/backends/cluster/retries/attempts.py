@@ -1,13 +1,12 @@
 """Sends the attempts of one request, until a response is final or the deadline has passed.
 
-retry_policy.py decides what may follow a failure. This module handles nodes that do not respond:
+retry_policy.py decides what may follow a failure, and node_choice.py which node is next. This module handles nodes that
+do not respond:
 
 - A read is also sent to the next node after a short delay (a hedged request), and the first response wins.
 - A wait for a lock is also sent to the next node once its node is suspected to be down. Each attempt has its own lock
   token, and a token whose response was lost is released.
-- Any other write waits for as long as its node responds to probes (pool/liveness_probe.py). If there are several nodes,
-  the write is only sent to a node that has just responded and is not shutting down. A write that cannot be
-  retried also waits for a node that has closed its port to shut down, because that node finishes its requests.
+- Any other write waits at one node at a time, for as long as delivery.py allows.
 
 If a node cannot accept an idempotency key that the client generated, the write goes to that node without a key.
 """
@@ -15,8 +14,9 @@ If a node cannot accept an idempotency key that the client generated, the write 
 from __future__ import annotations
 
 import logging
+import math
 import os
-from collections.abc import Sequence
+from collections.abc import Callable
 from typing import Any
 
 from kvstore.api import request_ids
@@ -26,20 +26,22 @@ from kvstore.api.paths import BATCH, COUNT, KEYS, LISTING, LOCKS, TXN
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.node_request import Request
-from kvstore.backends.cluster.pool.liveness_probe import QUIET_S
+from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, QUIET_S
 from kvstore.backends.cluster.pool.node_pool import MISDIRECTED, NodePool
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
 from kvstore.backends.cluster.retries.call_builder import attempt_timeout_s, build_call
+from kvstore.backends.cluster.retries.delivery import Delivery
+from kvstore.backends.cluster.retries.node_choice import NodeChoice
 from kvstore.backends.cluster.retries.retry_policy import (
     ATTEMPT_S_MIN,
     OPEN_ENDED_SHARE,
     RetryPolicy,
     rejects_idempotency_key,
 )
-from kvstore.backends.cluster.transport.connection_errors import timeout_error
-from kvstore.backends.cluster.transport.messages import NodeResponse, Pending
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.small_client import Exchange, SmallClient
 from kvstore.backends.scheduling import waits
+from kvstore.backends.scheduling.race import Race
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, OutcomeUnknown
 
 QUEUED_S_MIN = 1.0
@@ -59,8 +61,8 @@ These requests are expensive, and a shorter delay would make busy nodes repeat e
 """
 FAST_PATH_TIMEOUT_S_MIN = 0.5
 """The shortest timeout for which a request's first attempt may be sent without a timer, to save processor time."""
-CLOCK_PROBE_SHARE = 0.25
-"""The fraction of its remaining time that a write may spend on fetching the cluster's time for its request id."""
+CLOCK_PROBE_SHARE = 0.125
+"""The fraction of its remaining time that a write waits for a node to tell the cluster's time for its request id."""
 NEW_TOKEN = "KV-New-Token"
 _SHORT_REQUESTS = (KEYS, *ATOMIC_PATHS, TXN, LOCKS)
 
@@ -171,7 +173,7 @@ class RequestAttempts:
             return False
         if pool.liveness.responded_recently(endpoint):
             return True
-        return len(pool.endpoints) == 1 and not self._needs_clock(endpoint)
+        return len(pool.node_endpoints) == 1 and not self._needs_clock(endpoint)
 
     def _needs_clock(self, endpoint: str) -> bool:
         """Return True if the client must fetch the cluster's time to give this write a timestamped request id."""
@@ -181,22 +183,38 @@ class RequestAttempts:
     async def _run_with_retries(self) -> NodeResponse:
         request = self._request
         policy = self._policy
-        while True:
-            now_s = self._now_s()
-            in_order = self._pool.endpoints_in_order(self._route, request.is_weak)
-            endpoints = list(in_order) if request.only is None else [request.only]
-            ready = [endpoint for endpoint in endpoints if policy.not_before_s.get(endpoint, 0.0) <= now_s]
-            if self._first_exchange is not None:
-                ready = list(dict.fromkeys((self._first_exchange.endpoint, *ready)))
-            if not ready:
-                await self._pause(min(policy.not_before_s[endpoint] for endpoint in endpoints) - now_s)
-                continue
-            if self._first_exchange is None and not policy.has_time_for_attempt():
-                raise policy.final_error()
-            may_overlap = (request.is_read or request.wait_s > 0) and len(ready) > 1
-            response = await (self._attempt_in_parallel(ready) if may_overlap else self._attempt(ready[0]))
-            if response is not None:
-                return response
+        choice = NodeChoice(self._pool, request, self._route, policy, self._timeout_s, self._note_unsent)
+        try:
+            while True:
+                if self._first_exchange is None:
+                    if (pause_s := choice.pause_s()) > 0:
+                        await self._pause(pause_s)
+                        continue
+                    if not policy.has_time_for_attempt():
+                        raise policy.final_error()
+                if request.is_read:
+                    response = await self._read(choice)
+                elif request.wait_s > 0:
+                    response = await self._wait_for_lock(choice)
+                else:
+                    endpoint = self._started_at() or await choice.responsive_endpoint()
+                    response = None if endpoint is None else await self._attempt(endpoint)
+                if response is not None:
+                    return response
+        except RuntimeError as closed:
+            if not policy.may_be_applied:
+                raise
+            raise OutcomeUnknown(
+                "Outcome unknown: the client was closed before a node confirmed the write, so the write may or may not "
+                "have been applied.",
+                idempotency_key=policy.key,
+            ) from closed
+        finally:
+            await choice.stop()
+
+    def _started_at(self) -> str | None:
+        """Return the endpoint of the attempt that _try_fast_path() has started, which must be continued first."""
+        return None if self._first_exchange is None else self._first_exchange.endpoint
 
     async def _pause(self, pause_s: float) -> None:
         if pause_s + ATTEMPT_S_MIN > self._policy.remaining_s():
@@ -204,45 +222,60 @@ class RequestAttempts:
         log.info("retrying the request after an error: %s", self._policy.error)
         await waits.sleep(pause_s)
 
-    async def _attempt_in_parallel(self, endpoints: Sequence[str]) -> NodeResponse | None:
-        """Start an attempt at each endpoint in turn, whenever the previous attempt is slow or fails.
+    async def _read(self, choice: NodeChoice) -> NodeResponse | None:
+        """Start an attempt at each node in turn, whenever the previous attempt is slow or fails.
 
         Return the first successful response, or None if all attempts failed and may be retried.
         """
-        pending: list[waits.Task[NodeResponse | None]] = []
+
+        def delays_s() -> dict[str, float]:
+            return choice.delays_s() if (started := self._started_at()) is None else {started: 0.0}
+
+        if len(self._pool.node_endpoints) == 1 and self._request.only is None:
+            return await self._attempt(self._started_at() or self._pool.node_endpoints[0])
         is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_HEDGE_DELAY_S
         hedge_delay_s = PAGE_HEDGE_DELAY_S if is_bulk else QUIET_S
         if self._request.is_open_ended:  # A healthy node is silent for half of the attempt's timeout.
             limit_s = min(attempt_timeout_s(self._request, self._policy, self._timeout_s), self._policy.remaining_s())
             hedge_delay_s = max(hedge_delay_s, limit_s * OPEN_ENDED_SHARE)
-        untried = iter(endpoints)
-        newest = next(untried, None)
+        race = Race(self._attempt, hedge_delay_s, self._pool.note_unavailable)
         try:
-            while newest is not None or pending:
-                silence = waits.new_signal()
-                if newest is not None:
-                    pending.append(waits.start(self._attempt(newest, silence)))
-                following = next(untried, None)
-                wait_s = hedge_delay_s if self._request.is_read and following is not None else None
-                await waits.wait(pending if following is None else [*pending, silence], wait_s)
-                done = [task for task in pending if task.done()]
-                for finished in done:
-                    pending.remove(finished)
-                    if (response := finished.result()) is not None:
-                        return response
-                if newest is not None and not done:
-                    self._pool.note_unavailable(newest)
-                newest = following
+            return await race.first_result(delays_s)
         finally:
-            await waits.stop(pending)
-        return None
+            await race.stop()
 
-    async def _attempt(self, endpoint: str, silence: waits.Signal | None = None) -> NodeResponse | None:
+    async def _wait_for_lock(self, choice: NodeChoice) -> NodeResponse | None:
+        """Wait at one node, and also at another whenever the latest one fails or seems to be down."""
+        used: set[str] = set()
+        started = 0
+
+        async def attempt(number: int) -> NodeResponse | None:
+            nonlocal started
+            started += 1
+            if (endpoint := self._started_at() or await choice.responsive_endpoint(used)) is None:
+                return None
+            used.add(endpoint)
+
+            def on_suspect() -> None:
+                self._pool.note_unavailable(endpoint)
+                race.hurry(number)
+
+            return await self._attempt(endpoint, on_suspect)
+
+        def delays_s() -> dict[int, float]:
+            return {started: 0.0 if self._started_at() else min(choice.delays_s(used).values(), default=math.inf)}
+
+        race = Race(attempt, math.inf)
+        try:
+            return await race.first_result(delays_s)
+        finally:
+            await race.stop()
+
+    async def _attempt(self, endpoint: str, on_suspect: Callable[[], None] | None = None) -> NodeResponse | None:
         """Make one attempt. Return the successful response, or None if a retry may follow. Raise an error that is
         final.
 
-        For a lock request, `silence` is signalled if the node seems to be down, so that the caller can also
-        queue at another node.
+        `on_suspect` is called if the node seems to be down, so that a lock request can also queue at another node.
         """
         request = self._request
         policy = self._policy
@@ -259,8 +292,12 @@ class RequestAttempts:
             policy.key = None if is_keyless else self._key
         response = None
         try:
-            response = await self._exchange(endpoint, token, silence)
-            self._pool.note_response(response)
+            if self._first_exchange is None and not await self._pool.addresses.is_one_node(
+                endpoint, policy.connect_s()
+            ):
+                return None
+            response = await self._exchange(endpoint, token, on_suspect)
+            self._pool.note_response(response, self._now_s() - began_s)
             if response.status < 400:
                 if token:
                     tokens[token] = response
@@ -268,15 +305,7 @@ class RequestAttempts:
             error = self._error_of(response)
         except KvstoreError as raised:
             error = self._note_no_response(endpoint, raised)
-        except RuntimeError as closed:
-            if not policy.may_be_applied:
-                raise
-            raise OutcomeUnknown(
-                "Outcome unknown: the client was closed before a node confirmed the write, so the write may or may not "
-                "have been applied.",
-                idempotency_key=policy.key,
-            ) from closed
-        waited_s = self._now_s() - began_s
+        waited_s = 0.0 if isinstance(error, NoNodeReachable) else self._now_s() - began_s
         if token:
             self._note_failed_acquire(token, error, waited_s)
         if has_not_waited and isinstance(error, LockHeld) and policy.deadline_s - self._now_s() > self._timeout_s:
@@ -304,6 +333,12 @@ class RequestAttempts:
             error = NoNodeReachable(detail, is_lasting=True, connection_problem=PROTOCOL)
             return self._note_no_response(response.endpoint, error)
         return error_of_fields(response.status, problem_fields_of(response), response.headers, self._request.is_read)
+
+    def _note_unsent(self, endpoint: str, error: KvstoreError) -> None:
+        """Record that a write was not sent to this endpoint, because its node did not respond."""
+        if self._request.lock_tokens is not None:
+            self._note_failed_acquire("", error, 0.0)
+        self._note_failure(endpoint, self._note_no_response(endpoint, error), None)
 
     def _note_no_response(self, endpoint: str, error: KvstoreError) -> KvstoreError:
         """Record that no node responded at this endpoint, and return the error."""
@@ -348,78 +383,37 @@ class RequestAttempts:
         is_down = isinstance(error, NoNodeReachable) and not {"is_there", "is_lasting"} & set(error.fields)
         self._pool.was_reached |= is_down and self._policy.may_be_applied
 
-    async def _exchange(self, endpoint: str, token: str, silence: waits.Signal | None) -> NodeResponse:
-        """Send one attempt. If there are other nodes, a write stops waiting once its node fails a probe."""
-        request = self._request
-        liveness = self._pool.liveness
-        deadline_s = self._policy.attempt_deadline_s()
-        if self._pool.follower is not None and self._first_exchange is None:
-            await self._pool.follower.verify(endpoint, deadline_s - self._now_s())
-        if request.is_read or len(self._pool.endpoints) == 1:
-            if self._first_exchange is None and self._needs_clock(endpoint):
-                await liveness.probe(endpoint, (deadline_s - self._now_s()) * CLOCK_PROBE_SHARE)
-            return await self._send(endpoint, token, deadline_s)
-        if self._first_exchange is None and (reason := await liveness.check(endpoint)) is not None:
-            raise NoNodeReachable(reason)
-        if self._first_exchange is None and endpoint in self._pool.stopping:
-            raise NoNodeReachable("the node is shutting down")
-        on_suspect = None if silence is None else lambda: _signal_silence(silence)
-        sending = self._send(endpoint, token, deadline_s)
-        response = await liveness.while_responsive(
-            endpoint, sending, on_suspect, lambda: self._waits_for_shutdown(endpoint)
-        )
-        if response is None:
-            raise OutcomeUnknown("the node stopped responding")
-        return response
-
-    def _waits_for_shutdown(self, endpoint: str) -> bool:
-        """Return True if only this node can report the write's outcome, and the node may be shutting down."""
-        return self._policy.key is None and not self._request.may_repeat and self._pool.may_be_draining(endpoint)
-
-    async def _send(self, endpoint: str, token: str, deadline_s: float) -> NodeResponse:
+    async def _exchange(self, endpoint: str, token: str, on_suspect: Callable[[], None] | None) -> NodeResponse:
         """Send one attempt, or continue the attempt that _try_fast_path() started."""
+        pool = self._pool
+        policy = self._policy
+        delivery = Delivery(pool, self._request, policy, endpoint)
         exchange = self._first_exchange
-        self._first_exchange = None
-        if exchange is None and deadline_s <= self._now_s():
+        if exchange is not None:
+            self._first_exchange = None
+            return await delivery.run(exchange.call, exchange, policy.attempt_deadline_s(), on_suspect)
+        if pool.follower is not None:
+            await pool.follower.verify(endpoint, policy.connect_s())
+        if len(pool.node_endpoints) > 1:
+            if endpoint in pool.stopping and not self._request.is_read:
+                raise NoNodeReachable("the node is shutting down")
+        elif self._needs_clock(endpoint):
+            response_s = min(policy.connect_s() * CLOCK_PROBE_SHARE, PROBE_TIMEOUT_S)
+            error = await pool.liveness.probe(endpoint, policy.connect_s(), response_s)
+            if error is not None and policy.connect_s() < ATTEMPT_S_MIN:
+                raise error
+        if (deadline_s := policy.attempt_deadline_s()) <= self._now_s():
             raise NoNodeReachable("timeout before the request was sent")
-        call = self._prepare_call(endpoint, token, deadline_s) if exchange is None else exchange.call
-        if exchange is None and self._may_pipeline(endpoint):
-            exchange = self._client.send(endpoint, call)
-        if exchange is not None and (response := await self._result_of(exchange, deadline_s)) is not None:
-            return response
-        sent_s = self._now_s()
-        if deadline_s <= sent_s:
-            raise NoNodeReachable("timeout before the request was sent")
-        response = await self._pool.connections.send(
-            endpoint, call.method, call.target, deadline_s - sent_s, headers=call.headers, body=call.body
-        )
-        self._pool.ids.note_time(endpoint, response.headers, self._now_s() - sent_s)
-        return response
+        call = self._prepare_call(endpoint, token, deadline_s)
+        exchange = self._client.send(endpoint, call) if self._may_pipeline(endpoint) else None
+        return await delivery.run(call, exchange, deadline_s, on_suspect)
 
     def _may_pipeline(self, endpoint: str) -> bool:
         request = self._request
-        connections = self._pool.connections
-        is_known = self._pool.ids.supports_request_ids(endpoint) and endpoint in connections.addresses
-        if not (is_known and request.path.startswith(_SHORT_REQUESTS) and connections.uses_token(endpoint)):
+        is_known = self._pool.ids.supports_request_ids(endpoint)
+        if not (is_known and request.path.startswith(_SHORT_REQUESTS) and self._pool.connections.uses_token(endpoint)):
             return False
         return not request.headers or "".join(request.headers.values()).isprintable()  # send() does not check them.
-
-    async def _result_of(self, exchange: Exchange, deadline_s: float) -> NodeResponse | None:
-        """Wait for the response to a pipelined request, or return None if the request was not sent.
-
-        Raise the errors that transport/connection_errors.py describes.
-        """
-        try:
-            result = await exchange.wait(deadline_s)
-        finally:
-            exchange.abandon()
-        if result is Pending.SLOW:
-            if not exchange.is_written:
-                raise NoNodeReachable("connection timeout")
-            raise timeout_error(self._request.method, deadline_s - self._policy.began_s)
-        if isinstance(result, KvstoreError):
-            raise result
-        return result if isinstance(result, NodeResponse) else None
 
     def _prepare_call(self, endpoint: str, token: str, deadline_s: float) -> Call:
         """Choose the idempotency key of one attempt, and build its HTTP request."""
@@ -440,8 +434,3 @@ class RequestAttempts:
             self._tokens[token] = None
             call.headers[NEW_TOKEN] = token
         return call
-
-
-def _signal_silence(silence: waits.Signal) -> None:
-    if not silence.done():
-        silence.set_result(None)

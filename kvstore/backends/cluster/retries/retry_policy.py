@@ -26,6 +26,7 @@ from kvstore.backends.cluster.encoding.responses import NOT_FOUND, is_foreign, u
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.retries.older_nodes import may_mistake_retry
+from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import (
@@ -133,6 +134,10 @@ class RetryPolicy:
             return self._now_s() + 2 * half_s * OPEN_ENDED_SHARE
         return self.deadline_s - half_s if is_split else self.deadline_s
 
+    def connect_s(self) -> float:
+        """Return how long connecting may take from now. It has all of the call's time, but not that of a lock wait."""
+        return min(self.deadline_s - self._now_s(), self._timeout_s)
+
     def note_failure(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:
         """Record when this endpoint may be tried again, or raise the error that ends the request.
 
@@ -185,7 +190,7 @@ class RetryPolicy:
         skip_endpoint = not (self._pool.retry or self._is_in_doubt or is_limited) or is_lasting
         self.not_before_s[endpoint] = math.inf if skip_endpoint else self._now_s() + pause_s
         if is_limited and not skip_endpoint and pause_s < self.remaining_s() / 2:
-            for other in self._pool.endpoints:
+            for other in self._pool.node_endpoints:
                 self.not_before_s[other] = max(self.not_before_s.get(other, 0.0), self.not_before_s[endpoint])
 
     def _interpret_foreign_404(self, error: KvstoreError) -> KvstoreError:
@@ -261,12 +266,16 @@ class RetryPolicy:
         """
         if error.status is not None:
             return error
-        tried = {endpoint: failure.detail for endpoint, failure in self.connection_errors.items()}
         problem_fields = combined_problem_fields(self.connection_errors.values())
-        return type(error)(_MESSAGES[type(error)].format(self._describe_endpoints()), tried=tried, **problem_fields)
+        return type(error)(
+            _MESSAGES[type(error)].format(self._describe_endpoints()), tried=self._tried(), **problem_fields
+        )
 
     def _describe_endpoints(self) -> str:
-        return "; ".join(f"{endpoint}: {error.detail}" for endpoint, error in self.connection_errors.items())
+        return "; ".join(f"{url}: {reason}" for url, reason in self._tried().items())
+
+    def _tried(self) -> dict[str, str]:
+        return reasons_by_url({endpoint: error.detail for endpoint, error in self.connection_errors.items()})
 
 
 def rejects_idempotency_key(error: KvstoreError) -> bool:

@@ -6,16 +6,20 @@ connection_errors.py describes the errors.
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import weakref
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from io import BytesIO
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
+from kvstore.api.addresses import HostPort
 from kvstore.api.shared_calls import Call
 from kvstore.api.user_agent import USER_AGENT
 from kvstore.backends.cluster.transport.connection_errors import (
@@ -24,7 +28,9 @@ from kvstore.backends.cluster.transport.connection_errors import (
     connect_error,
     lost_response_error,
 )
+from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.cluster.transport.node_endpoints import address_of, host_of, url_of
 from kvstore.backends.cluster.transport.sockets import (
     IDLE_TIMEOUT_S,
     TLS_ALERT_WAIT_S,
@@ -40,6 +46,8 @@ if TYPE_CHECKING:
     from aiohttp.connector import Connection
     from aiohttp.tracing import Trace
 
+CONNECT_SHARE = 0.95
+"""The part of a request's time that connecting may take, so that its timeout is not mistaken for a lost response."""
 _close_futures: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] = weakref.WeakKeyDictionary()
 """Maps the first request on a TLS connection to a future that completes when that connection closes."""
 
@@ -47,21 +55,21 @@ _close_futures: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] =
 class AiohttpSession:
     """An aiohttp session that never sends a request twice. Create and use it on one event loop."""
 
-    def __init__(self, credentials: Credentials) -> None:
+    def __init__(self, credentials: Credentials, addresses: KnownAddresses) -> None:
         self._credentials = credentials
         self._session = aiohttp.ClientSession(
-            connector=_Connector(),
+            connector=_Connector(addresses),
             cookie_jar=aiohttp.DummyCookieJar(),
             headers={"User-Agent": USER_AGENT},
             auto_decompress=False,
             middlewares=(_send_once,),
         )
 
-    async def send(self, endpoint: str, call: Call, timeout_s: float, connect_s: float) -> NodeResponse:
+    async def send(self, endpoint: str, call: Call, timeout_s: float) -> NodeResponse:
         """Send one request, and return the response. Raise TimeoutError or KvstoreError if no response arrives."""
-        limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=connect_s)
+        limits = aiohttp.ClientTimeout(total=timeout_s, connect=timeout_s * CONNECT_SHARE, ceil_threshold=math.inf)
         try:
-            async with self.request(call.method, endpoint + call.target, limits, call.headers, call.body) as response:
+            async with self.request(endpoint, call.method, call.target, limits, call.headers, call.body) as response:
                 return NodeResponse(response.status, response.headers, await response.read(), endpoint)
         except TimeoutError:  # Some timeout errors are also ClientErrors, and must not be caught below.
             raise
@@ -69,14 +77,29 @@ class AiohttpSession:
             raise lost_response_error(call.method, str(error) or type(error).__name__) from error
 
     def request(
-        self, method: str, url: str, limits: aiohttp.ClientTimeout, headers: Mapping[str, str], body: bytes | BytesIO
+        self,
+        endpoint: str,
+        method: str,
+        target: str,
+        limits: aiohttp.ClientTimeout,
+        headers: Mapping[str, str],
+        body: bytes | BytesIO,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         """Send one request, and let the caller read the response. Raise KvstoreError or an aiohttp error."""
+        base = url_of(endpoint)
+        uses_tls = base.startswith("https:")
+        server_hostname = None
+        if address := address_of(endpoint):
+            url = urlsplit(base)
+            base = f"{url.scheme}://{address}"
+            headers = {"Host": url.netloc, **headers}
+            server_hostname = url.hostname if uses_tls else None
         return self._session.request(
             method,
-            URL(url, encoded=True),
+            URL(base + target, encoded=True),
             headers=headers,
-            ssl=self._credentials.context() if url.startswith("https:") else True,
+            ssl=self._credentials.context() if uses_tls else True,
+            server_hostname=server_hostname,
             data=body or None,
             timeout=limits,
             allow_redirects=False,
@@ -131,11 +154,40 @@ async def _tls_alert_of(request: ClientRequest) -> str | None:
     return certificate_failure(closed.exception()) if closed.done() and not closed.cancelled() else None
 
 
+class _Resolver(AbstractResolver):
+    """Gives aiohttp the client's own lookups. A slow lookup in asyncio's thread pool would delay the program's exit."""
+
+    def __init__(self, addresses: KnownAddresses) -> None:
+        self._addresses = addresses
+
+    async def resolve(self, host: str, port: int = 0, family: int = socket.AF_INET) -> list[ResolveResult]:
+        return [
+            ResolveResult(
+                hostname=host,
+                host=host_of(address),
+                port=address[1],
+                family=kind,
+                proto=proto,
+                flags=socket.AI_NUMERICHOST,
+            )
+            for kind, _, proto, _, address in await self._addresses.resolve(f"http://{HostPort(host, port)}", math.inf)
+        ]
+
+    async def close(self) -> None:
+        pass
+
+
 class _Connector(aiohttp.TCPConnector):
     """An aiohttp connection pool that checks each connection before it is used."""
 
-    def __init__(self) -> None:
-        super().__init__(limit=0, keepalive_timeout=IDLE_TIMEOUT_S, socket_factory=self._new_socket)
+    def __init__(self, addresses: KnownAddresses) -> None:
+        super().__init__(
+            limit=0,
+            keepalive_timeout=IDLE_TIMEOUT_S,
+            socket_factory=self._new_socket,
+            resolver=_Resolver(addresses),
+            use_dns_cache=False,
+        )
         self._unused: set[int] = set()
         """The file descriptors of the sockets on which nothing has been sent yet."""
 
@@ -144,10 +196,7 @@ class _Connector(aiohttp.TCPConnector):
         failure.
         """
         while True:
-            try:
-                connection = await super().connect(req, traces, timeout)
-            except RuntimeError as error:  # The interpreter is exiting, and can no longer resolve host names.
-                raise NoNodeReachable(str(error)) from error
+            connection = await super().connect(req, traces, timeout)
             if connection.transport is None or connection.transport.is_closing():
                 raise await _early_close_error(connection)
             fd = connection.transport.get_extra_info("socket").fileno()

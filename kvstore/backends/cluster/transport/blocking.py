@@ -10,18 +10,18 @@ import ssl
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
+from typing import Any
 
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.transport.blocking_connection import BlockingConnection, Resolver
-from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, connect_error, lost_response_error
+from kvstore.backends.cluster.transport.blocking_connection import BlockingConnection
+from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, lost_response_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
-from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending, encode_request
+from kvstore.backends.cluster.transport.messages import ExchangeResult, Pending, encode_request
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
-from kvstore.backends.cluster.transport.response_parser import ResponseParser
+from kvstore.backends.cluster.transport.response_parser import ResponseParser, response_of
 from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, READABLE, WRITABLE, suspend
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.storage.interruptions import raise_if_interruption
@@ -32,15 +32,6 @@ IDLE_CONNECTIONS_MAX = 32
 
 Without a limit, a burst of calls would leave a connection per call at every node, and use up the file descriptors.
 """
-HANDSHAKES_MAX = 8
-"""The most connections to one endpoint that a client opens at the same time.
-
-TLS handshakes share the processor, so in a larger burst they could all exceed the connect timeout, again and again.
-"""
-HANDSHAKE_POLL_S = 0.002
-"""The first pause of a call that waits for its turn to connect. The pauses grow by a quarter of the time waited."""
-HANDSHAKE_POLL_S_MAX = 0.1
-"""The longest such pause, which is well below the connect timeout."""
 
 
 class BlockingTransport(SmallClient[BlockingConnection]):
@@ -50,13 +41,8 @@ class BlockingTransport(SmallClient[BlockingConnection]):
         self, addresses: KnownAddresses, credentials: Credentials, on_response: OnResponse, open_ports: OpenPorts
     ) -> None:
         super().__init__(addresses, credentials, on_response, open_ports)
-        self._resolver = Resolver()
         self._idle: defaultdict[str, deque[BlockingConnection]] = defaultdict(deque)
         """The idle connections to each endpoint, with the most recently used one last."""
-        self._handshakes: defaultdict[str, set[object]] = defaultdict(set)
-        """A marker for each connection that is being opened, by endpoint."""
-        self._connected_s: dict[str, float] = {}
-        """When a connection to each endpoint was last established."""
 
     def send(self, endpoint: str, call: Call) -> BlockingExchange:
         """Start to send an API call on an idle connection. Its result is Pending.NOT_SENT if there is none."""
@@ -82,7 +68,6 @@ class BlockingTransport(SmallClient[BlockingConnection]):
 
     def reset_after_fork(self) -> None:
         """Forget the parent's connections. Closing the child's copies of them does not disturb the parent."""
-        self._handshakes.clear()
         self._close_idle_connections()
 
     def _close_idle_connections(self) -> None:
@@ -106,31 +91,11 @@ class BlockingTransport(SmallClient[BlockingConnection]):
             for _ in range(sum(map(len, pools)) - IDLE_CONNECTIONS_MAX):
                 max(pools, key=len).popleft().close()
 
-    async def _connect_by_name(self, endpoint: str, deadline_s: float, connect_s: float) -> BlockingConnection:
-        addresses = self._resolver.addresses_of(endpoint)
+    async def _open_at(self, endpoint: str, address_info: Any) -> BlockingConnection:
         context = self._credentials.context() if endpoint.startswith("https:") else None
-        handshakes = self._handshakes[endpoint]
-        began_s = now_s = monotonic()
-        until_s = min(deadline_s, began_s + connect_s)
-        while len(handshakes) >= HANDSHAKES_MAX:
-            if now_s >= until_s:
-                raise connect_error(TimeoutError(), endpoint)
-            await waits.sleep(min(HANDSHAKE_POLL_S + (now_s - began_s) / 4, HANDSHAKE_POLL_S_MAX, until_s - now_s))
-            if (idle := self._take_idle(endpoint)) is not None:
-                return idle
-            now_s = monotonic()
-            # The connect timeout detects a dead node, so it starts again whenever another call gets through.
-            until_s = min(deadline_s, max(began_s, self._connected_s.get(endpoint, began_s)) + connect_s)
-        marker = object()
-        try:
-            handshakes.add(marker)
-            self._close_surplus_connections()
-            connection = await BlockingConnection.open(endpoint, addresses, context, until_s)
-        finally:
-            handshakes.discard(marker)
-        self._connected_s[endpoint] = monotonic()
+        self._close_surplus_connections()
+        connection = await BlockingConnection.open(endpoint, context, address_info)
         connection.is_accepted = self.open_ports.is_open(endpoint)
-        self._addresses.remember(endpoint, connection.address)
         return connection
 
     def _write_alone(self, connection: BlockingConnection, call: Call) -> BlockingExchange:
@@ -211,7 +176,7 @@ class BlockingExchange:
             return
         parser = self._parser
         try:
-            parser.feed(data) if data else parser.feed_eof()
+            parser.feed(data) if data else parser.feed_eof(connection.may_be_cut_off)
         except (ValueError, IndexError):
             self._outcome = lost_response_error(self.call.method, NOT_HTTP)
             self.abandon()
@@ -225,7 +190,7 @@ class BlockingExchange:
         parser = self._parser
         transport = self._transport
         now_s = monotonic()
-        self._outcome = NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
+        self._outcome = response_of(self.call.method, parser, self.endpoint)
         transport.open_ports.note_response(self.endpoint, parser.headers, connection.last_used_s)
         if self._is_reported:
             transport.on_response(self.endpoint, parser.headers, now_s - connection.last_used_s)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import math
 import os
 import re
 import weakref
@@ -28,7 +29,7 @@ from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.transport.connection_errors import timeout_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import NodeResponse, trace_headers
-from kvstore.backends.cluster.transport.sockets import CONNECT_TIMEOUT_S, FAILOVER_CONNECT_TIMEOUT_S
+from kvstore.backends.cluster.transport.node_endpoints import url_of
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.scheduling import waits
 
@@ -100,7 +101,7 @@ class Connections:
 
     def uses_token(self, endpoint: str) -> bool:
         """Return True if requests to this endpoint carry the access token, and False if its URL has a password."""
-        return endpoint not in self._proxy_logins
+        return not self._proxy_logins or url_of(endpoint) not in self._proxy_logins
 
     async def send(
         self,
@@ -112,31 +113,35 @@ class Connections:
         headers: Mapping[str, str] = MappingProxyType({}),
         body: bytes = b"",
         with_token: bool = True,
+        connect_s: float | None = None,
+        on_written: Callable[[], object] = lambda: None,
     ) -> NodeResponse:
         """Send one request once, and return the response. `target` is the percent-encoded path and query.
 
-        Raise the errors that connection_errors.py describes.
+        `connect_s` is the time for connecting, if it differs from `timeout_s`. If it is longer, the response has
+        `timeout_s` within what is left of it. The small HTTP client calls `on_written` once the node may receive the
+        request. Raise the errors that connection_errors.py describes.
         """
-        # Connecting gets at most half of the time, so that a connection timeout is never mistaken for a lost response.
-        connect_s = CONNECT_TIMEOUT_S if len(self.endpoints) == 1 else FAILOVER_CONNECT_TIMEOUT_S
-        connect_s = min(connect_s, timeout_s / 2)
         call = Call(method, target, self._headers(endpoint, headers, with_token), body)
         if _CONTROL_CHARACTER.search("".join([target, *call.headers.values()])):
             raise ValueError("Invalid request: a header contains a control character. Nothing was sent.")
         if (small_client := self.blocking if waits.is_blocking() else self._pools.pipeline) is not None:
-            return await small_client.send_alone(endpoint, call, timeout_s, connect_s)
+            return await small_client.send_alone(endpoint, call, timeout_s, connect_s or timeout_s, on_written)
         try:
-            return await self._session().send(endpoint, call, timeout_s, connect_s)
+            return await self._session().send(endpoint, call, timeout_s)
         except TimeoutError as error:
             raise timeout_error(method, timeout_s) from error
 
     def stream(
-        self, endpoint: str, target: str, headers: Mapping[str, str], silence_s: float
+        self, endpoint: str, target: str, headers: Mapping[str, str], silence_s: float, connect_s: float | None = None
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Send a GET request whose response is an endless stream. Raise KvstoreError or an aiohttp error."""
+        """Send a GET request whose response is an endless stream. Raise KvstoreError or an aiohttp error.
+
+        Connecting may take `connect_s`, which defaults to `silence_s`.
+        """
         import aiohttp  # noqa: PLC0415 - slow to import
 
-        timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=silence_s)
+        timeout = aiohttp.ClientTimeout(connect=connect_s or silence_s, sock_read=silence_s, ceil_threshold=math.inf)
         return self.request(endpoint, "GET", target, timeout, headers, b"", with_token=True)
 
     def request(
@@ -150,11 +155,11 @@ class Connections:
         with_token: bool,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         """Send one request with aiohttp, and let the caller read the response. aiohttp's errors may be raised too."""
-        url = endpoint + target
-        return self._session().request(method, url, timeout, self._headers(endpoint, headers, with_token), body)
+        headers = self._headers(endpoint, headers, with_token)
+        return self._session().request(endpoint, method, target, timeout, headers, body)
 
     def _headers(self, endpoint: str, headers: Mapping[str, str], with_token: bool) -> dict[str, str]:
-        authorization = self._proxy_logins.get(endpoint) or (self.credentials.headers() if with_token else {})
+        authorization = self._proxy_logins.get(url_of(endpoint)) or (self.credentials.headers() if with_token else {})
         return {**_NO_COMPRESSION, **authorization, **trace_headers(), **headers}
 
     def _session(self) -> AiohttpSession:
@@ -164,7 +169,7 @@ class Connections:
         if self._pools.session is None:
             from kvstore.backends.cluster.transport.aiohttp_session import AiohttpSession  # noqa: PLC0415 - slow to import
 
-            self._pools.session = AiohttpSession(self.credentials)
+            self._pools.session = AiohttpSession(self.credentials, self.addresses)
         return self._pools.session
 
 

@@ -7,9 +7,9 @@ iteration, and are sent together as one shared request: POST /v1/calls (kvstore/
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 from collections import defaultdict
-from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -22,13 +22,8 @@ from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline_connection import PipelineConnection, PipelineExchange, resolve_all
 from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
 from kvstore.backends.cluster.transport.sockets import (
-    FAILOVER_CONNECT_TIMEOUT_S,
     IDLE_TIMEOUT_S,
-    LOOKUP_FLAGS,
-    NEXT_ADDRESS_S,
-    literal_address,
     new_keepalive_socket,
-    port_of,
 )
 from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable
@@ -151,52 +146,26 @@ class Pipeline(SmallClient[PipelineConnection]):
         task.add_done_callback(self._connecting.pop)
 
     async def _connect(self, endpoint: str, exchanges: list[PipelineExchange]) -> None:
+        """Open a connection for these calls. The sweep ends the attempt once none of them waits for it."""
         try:
-            async with asyncio.timeout(FAILOVER_CONNECT_TIMEOUT_S / 2):
-                connection = await self._open(endpoint)
-            if connection.is_usable():
-                self._write(connection, exchanges)
-                return
-            connection.close("the node closed the new connection")
-        except (NoNodeReachable, OSError, RuntimeError, ValueError):  # TimeoutError and SSLError are OSErrors.
-            pass
-        resolve_all(exchanges, Pending.NOT_SENT)
+            self._write(await self._open(endpoint, math.inf), exchanges)
+        except (NoNodeReachable, RuntimeError, ValueError):
+            resolve_all(exchanges, Pending.NOT_SENT)
 
-    async def _open(self, endpoint: str) -> PipelineConnection:
-        if (address := self._addresses.fresh(endpoint)) is None:
-            connect_s = FAILOVER_CONNECT_TIMEOUT_S
-            return await self._connect_by_name(endpoint, self.loop.time() + connect_s, connect_s)
-        family = socket.AF_INET6 if len(address) == 4 else socket.AF_INET
-        sock = new_keepalive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
+    async def _open_at(self, endpoint: str, address_info: Any) -> PipelineConnection:
         try:
-            sock.setblocking(False)
-            await self.loop.sock_connect(sock, address)
-        except BaseException:
-            sock.close()
-            raise
-        return await self._connection_over(sock, endpoint)
-
-    async def _connect_by_name(self, endpoint: str, deadline_s: float, connect_s: float) -> PipelineConnection:
-        """Resolve the host name, connect, and remember the address. Raises NoNodeReachable and RuntimeError."""
-        import aiohappyeyeballs  # noqa: PLC0415 - for a fast CLI start
-
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                addresses = await _resolve_host(endpoint)
-                async with asyncio.timeout(connect_s):
-                    sock = await aiohappyeyeballs.start_connection(
-                        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=new_keepalive_socket
-                    )
-                    connection = await self._connection_over(sock, endpoint)
-        except (OSError, UnicodeError, RuntimeError) as error:  # RuntimeError: the interpreter is about to exit.
+            sock = new_keepalive_socket(address_info)
+            try:
+                sock.setblocking(False)
+                await self.loop.sock_connect(sock, address_info[4])
+            except BaseException:
+                sock.close()
+                raise
+            connection = await self._connection_over(sock, endpoint)
+        except (OSError, UnicodeError) as error:
             raise connect_error(error, endpoint) from error
-        if self.is_closed:
-            connection.close("the client was closed")
-            raise RuntimeError("this client is closed")
         if not connection.is_usable():
             raise await connection.early_close_error()
-        with suppress(OSError):  # The other end may have reset the connection just now.
-            self._addresses.remember(endpoint, sock.getpeername())
         return connection
 
     async def _connection_over(self, sock: socket.socket, endpoint: str) -> PipelineConnection:
@@ -246,14 +215,12 @@ class Pipeline(SmallClient[PipelineConnection]):
         for connection in idle:
             if now_s - connection.last_used_s >= IDLE_TIMEOUT_S:
                 connection.close("the connection was idle for too long")
+        for task, exchanges in self._connecting.items():
+            if all(exchange.result.done() for exchange in exchanges):
+                task.cancel()
+            for exchange in exchanges:
+                exchange.report_slow()
         if unwatched or self._connecting or self._queued:
             self._sweep_in(SLOW_S / 2)
         elif idle or self._busy:
             self._sweep_in(IDLE_TIMEOUT_S)
-
-
-async def _resolve_host(endpoint: str) -> list[Any]:
-    """Return the getaddrinfo() results for the endpoint. An IP address needs no lookup, and therefore no thread."""
-    return literal_address(endpoint) or await asyncio.get_running_loop().getaddrinfo(
-        urlsplit(endpoint).hostname, port_of(endpoint), type=socket.SOCK_STREAM, flags=LOOKUP_FLAGS
-    )

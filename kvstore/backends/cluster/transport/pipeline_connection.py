@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Protocol, cast
@@ -27,7 +28,7 @@ from kvstore.backends.cluster.transport.messages import (
     encode_request,
 )
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
-from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers
+from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers, response_of
 from kvstore.backends.cluster.transport.small_client import OnResponse
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, is_unusable
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
@@ -87,6 +88,12 @@ class PipelineExchange:
         if not self.result.done():
             self.result.set_result(result)
 
+    def report_slow(self) -> None:
+        """Wake the caller with Pending.SLOW, so that it can check its deadline. It goes on waiting on a new future."""
+        if not (woken := self.result).done():
+            self.result = woken.get_loop().create_future()
+            woken.set_result(Pending.SLOW)
+
     def abandon(self) -> None:
         """Stop waiting for the result. A call that is still queued is not sent, and a connection that no call needs is
         closed.
@@ -106,6 +113,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
     """A connection that carries one HTTP request at a time. That request may combine several API calls."""
 
     _transport: asyncio.Transport
+    _tls: ssl.SSLObject | None
 
     def __init__(self, pipeline: ConnectionOwner, endpoint: str, sock: socket.socket) -> None:
         self._pipeline = pipeline
@@ -169,22 +177,17 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._transport.write(encode_request(call, self._host, credentials))
 
     def report_slow(self) -> None:
-        """Tell the waiting callers that the response is slow (Pending.SLOW), so that they can check their deadlines.
-
-        Each caller gets a new future on which to continue waiting.
-        """
+        """Tell the waiting callers that the response is slow."""
         self.is_slow = True
         for exchange in self._exchanges:
-            if not (woken := exchange.result).done():
-                exchange.result = self._pipeline.loop.create_future()
-                woken.set_result(Pending.SLOW)
+            exchange.report_slow()
 
     def close_if_abandoned(self) -> None:
         """Close the connection if no caller waits for its response. Closing also cancels a lock wait at the node."""
         if self._exchanges and all(exchange.result.done() for exchange in self._exchanges):
             self.close("the request was cancelled")
 
-    def close(self, reason: str) -> None:
+    def close(self, reason: str = "the connection is not needed") -> None:
         """Close the connection. The calls without a response may or may not have been applied."""
         exchanges = self._exchanges
         self._exchanges = []
@@ -196,6 +199,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport when asyncio has established the connection."""
         self._transport = cast(asyncio.Transport, transport)
+        self._tls = transport.get_extra_info("ssl_object")
         self.is_accepted = self._pipeline.open_ports.is_open(self.endpoint)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -204,7 +208,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         if reason:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
             resolve_all(self._exchanges, certificate_error(reason))
         if self._exchanges and error is None:
-            self._parser.feed_eof()
+            self._parser.feed_eof(self._tls is not None and not _has_closure_alert(self._tls))
             self._receive(b"")
         self.close(str(error or "Server disconnected"))
 
@@ -271,8 +275,8 @@ class PipelineConnection(asyncio.BufferedProtocol):
                         )
                     )
         else:
-            response = NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
-            if is_shared and parser.status < 500:
+            response = response_of("POST" if is_shared else exchanges[0].call.method, parser, self.endpoint)
+            if is_shared and parser.status < 500 and isinstance(response, NodeResponse):
                 pipeline.stop_sharing(self.endpoint)
                 has_not_run = self._rejects_shared_request(response)
                 unsent = [each for each in exchanges if has_not_run or each.call.method in READ_METHODS]
@@ -289,3 +293,11 @@ class PipelineConnection(asyncio.BufferedProtocol):
             pipeline.release(self, is_reusable=True)
         else:  # A response may arrive before a large request has been written completely.
             self.close("the response ended the connection")
+
+
+def _has_closure_alert(tls: ssl.SSLObject) -> bool:
+    """Return True if the server has ended the TLS session. asyncio reports that just like a connection that broke."""
+    try:
+        return not tls.read(1)
+    except ssl.SSLError as error:
+        return isinstance(error, ssl.SSLZeroReturnError)

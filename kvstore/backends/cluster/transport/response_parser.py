@@ -1,10 +1,15 @@
-"""An incremental parser for one HTTP/1.1 response. It does no I/O."""
+"""An incremental parser for one HTTP/1.1 response, and the check that its body is whole. It does no I/O."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 
 from multidict import CIMultiDict
+
+from kvstore.api.paths import VALUE_LENGTH
+from kvstore.backends.cluster.transport.connection_errors import lost_response_error
+from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.errors import KvstoreError
 
 HEADER_BYTES_MAX = 64 << 10
 """The size limit of a response's header section, and of a chunk header or trailer."""
@@ -34,6 +39,8 @@ class ResponseParser:
         self.is_complete = False
         self.is_reusable = True
         """Whether the connection may carry another request."""
+        self.may_be_cut_off = False
+        """Whether only a TLS connection that broke has marked the end of the body (RFC 9112, section 9.8)."""
         self._buffer = b""
         self._remaining_bytes = 0
         """The number of bytes that are still missing from the body, or from the current chunk."""
@@ -57,9 +64,11 @@ class ResponseParser:
         if data:
             self.is_reusable = False
 
-    def feed_eof(self) -> None:
+    def feed_eof(self, may_be_cut_off: bool = False) -> None:
         """Record that the connection has closed, which completes a body that has no declared length."""
-        self.is_complete = self.is_complete or self._remaining_bytes > _UNTIL_CLOSED // 2
+        if self._remaining_bytes > _UNTIL_CLOSED // 2:
+            self.is_complete = True
+            self.may_be_cut_off = may_be_cut_off
 
     def _parse_header_section(self, section: str) -> None:
         first, *lines = section.split("\r\n")
@@ -108,6 +117,20 @@ class ResponseParser:
         if len(data) > HEADER_BYTES_MAX:
             raise ValueError("a line of the response is too long")
         self._buffer = data
+
+
+def response_of(method: str, parser: ResponseParser, endpoint: str) -> NodeResponse | KvstoreError:
+    """Return a response that the parser has completed, or an error if its body may be only a part of a value.
+
+    Any other body is JSON or MessagePack, whose decoder notices a missing end.
+    """
+    body = b"".join(parser.body)
+    if (length := parser.headers.get(VALUE_LENGTH)) is not None:
+        if length != str(len(body)):
+            return lost_response_error(method, f"the response has {len(body)} of the value's {length} bytes")
+    elif parser.may_be_cut_off and method == "GET" and "ETag" in parser.headers:  # The node runs an older release.
+        return lost_response_error(method, "the connection broke, so the value in the response may be incomplete")
+    return NodeResponse(parser.status, parser.headers, body, endpoint)
 
 
 def _parse_size(text: str | bytes, base: int) -> int:

@@ -2,18 +2,20 @@
 
 A general HTTP client uses more processor time per request than a node does, and is slow to import. Once an endpoint has
 responded as a node, short requests to it use send(), which needs no task and no timer per request. All other requests
-use send_alone(). So does a request for which send() got no connection, because send_alone() resolves the host name
-again and explains connection errors.
+use send_alone(). So does a request for which send() got no connection, because send_alone() explains connection
+errors.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Generic, Protocol, TypeVar
+from functools import partial
+from typing import Any, Generic, Protocol, TypeVar
 
 from kvstore.api.paths import LIVE
 from kvstore.api.shared_calls import Call
+from kvstore.backends.cluster.transport.connecting import Closable, Connecting
 from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, timeout_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending
@@ -50,7 +52,7 @@ class Exchange(Protocol):
         """Stop waiting for the result, and close the connection if no other call needs it."""
 
 
-class Connection(Protocol):
+class Connection(Closable, Protocol):
     is_accepted: bool
     """Whether the node is certain to respond on this connection even if it shuts down. See open_ports.py."""
 
@@ -74,18 +76,24 @@ class SmallClient(ABC, Generic[ConnectionType]):
     def send(self, endpoint: str, call: Call) -> Exchange:
         """Start to send an API call with the access token. Its result is Pending.NOT_SENT if there is no connection."""
 
-    async def send_alone(self, endpoint: str, call: Call, timeout_s: float, connect_s: float) -> NodeResponse:
+    async def send_alone(
+        self, endpoint: str, call: Call, timeout_s: float, connect_s: float, on_written: Callable[[], object]
+    ) -> NodeResponse:
         """Send one call as its own HTTP request, with exactly the call's headers, and wait for the response.
 
-        Raise RuntimeError if the client is closed, and the errors that connection_errors.py describes.
+        Connections.send() describes the arguments. Raise RuntimeError if the client is closed, and the errors that
+        connection_errors.py describes.
         """
         if self.is_closed:
             raise RuntimeError("this client is closed")
-        deadline_s = waits.now_s() + timeout_s
-        connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, deadline_s, connect_s)
+        began_s = waits.now_s()
+        connect_deadline_s = began_s + connect_s
+        connection = self._take_idle(endpoint) or await self._open(endpoint, connect_s)
         if not self._may_carry(connection, call):
-            await self._probe_new_connection(connection, deadline_s)
-            connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, deadline_s, connect_s)
+            await self._probe_new_connection(connection, connect_deadline_s)
+            connection = self._take_idle(endpoint) or await self._open(endpoint, connect_deadline_s - waits.now_s())
+        deadline_s = min(waits.now_s() + timeout_s, max(began_s + timeout_s, connect_deadline_s))
+        on_written()
         result = await self._send_on(connection, call, deadline_s)
         if result is Pending.SLOW:
             raise timeout_error(call.method, timeout_s)
@@ -94,6 +102,20 @@ class SmallClient(ABC, Generic[ConnectionType]):
         if isinstance(result, KvstoreError):
             raise result
         return result
+
+    async def _open(self, endpoint: str, timeout_s: float) -> ConnectionType:
+        """Return a new connection. Raise NoNodeReachable, or RuntimeError if the client has been closed meanwhile."""
+        connecting = Connecting(endpoint, self._addresses, partial(self._open_unless_closed, endpoint))
+        connection = await connecting.run(timeout_s)
+        if self.is_closed:
+            connection.close()
+            raise RuntimeError("this client is closed")
+        return connection
+
+    async def _open_unless_closed(self, endpoint: str, address_info: Any) -> ConnectionType:
+        if self.is_closed:
+            raise RuntimeError("this client is closed")
+        return await self._open_at(endpoint, address_info)
 
     def _may_carry(self, connection: ConnectionType, call: Call) -> bool:
         return connection.is_accepted or not self.open_ports.needs_accepted_connection(call)
@@ -124,8 +146,8 @@ class SmallClient(ABC, Generic[ConnectionType]):
         """Remove a connection that the server has not closed from the pool, and return it."""
 
     @abstractmethod
-    async def _connect_by_name(self, endpoint: str, deadline_s: float, connect_s: float) -> ConnectionType:
-        """Resolve the host name, connect within `connect_s`, and remember the address. Raise NoNodeReachable."""
+    async def _open_at(self, endpoint: str, address_info: Any) -> ConnectionType:
+        """Connect to one result of getaddrinfo(), with TLS if the endpoint asks for it. Raise NoNodeReachable."""
 
     @abstractmethod
     def _write_alone(self, connection: ConnectionType, call: Call) -> Exchange:

@@ -1,13 +1,13 @@
-"""Creates and checks the client's TCP sockets, defines their timeouts, and closes them in a forked child process."""
+"""Creates and checks the client's TCP sockets, and closes them in a forked child process."""
 
 from __future__ import annotations
 
 import os
 import select
 import socket
-import sys
 import weakref
 from collections.abc import Callable
+from functools import lru_cache
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit
@@ -17,17 +17,6 @@ from kvstore.storage.unpatched import unpatched
 if TYPE_CHECKING:
     import aiohttp
 
-CONNECT_TIMEOUT_S = 1.0
-"""The timeout for establishing a connection if the client has only one endpoint."""
-FAILOVER_CONNECT_TIMEOUT_S = 0.6
-"""The timeout for establishing a connection if the client has several endpoints.
-
-On a healthy network a node accepts a connection within milliseconds, so it soon pays to try the next node instead.
-"""
-NEXT_ADDRESS_S = 0.25
-"""When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""
-LOOKUP_FLAGS = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG
-"""The flags for getaddrinfo(). With AI_ADDRCONFIG, a Windows machine that is offline cannot resolve localhost."""
 TLS_ALERT_WAIT_S = 0.1
 """How long to wait, after a connection was closed, for the event loop to read a TLS alert that has already arrived."""
 IDLE_TIMEOUT_S = 4.0
@@ -63,6 +52,7 @@ def prepare_socket(sock: socket.SocketType) -> None:
     _sockets.add(sock)
 
 
+@lru_cache(256)
 def literal_address(endpoint: str) -> list[Any]:
     """Return what getaddrinfo() would if the endpoint's host is an IP address, and otherwise an empty list."""
     host = urlsplit(endpoint).hostname or ""

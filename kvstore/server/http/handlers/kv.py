@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from kvstore.api.error_mapping import expires_in_s
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
+from kvstore.api.paths import VALUE_LENGTH
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.requests import (
@@ -308,7 +309,7 @@ class KeyHandlers:
         sandbox = "" if record.content_type == DEFAULT_CONTENT_TYPE else _SANDBOX
         headers = (
             f"{_version_headers(record, now_ms)}Content-Type: {record.content_type}\r\n{sandbox}{NOSNIFF}"
-            f"KV-Receipt: {receipt}\r\n"
+            f"{VALUE_LENGTH}: {len(record.value)}\r\nKV-Receipt: {receipt}\r\n"
         )
         return Response(200, headers, record.value)
 

@@ -13,7 +13,7 @@ import threading
 import time
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 
 import pytest
 
@@ -91,28 +91,6 @@ def test_surplus_idle_connections_are_closed_when_another_node_needs_a_connectio
         client.get("k")
         client.get("k")
         assert not client._async._store._nodes.blocking._idle[urls[0]]
-
-
-def test_burst_of_calls_starts_only_a_few_handshakes_at_once():
-    def is_open(connection):
-        with suppress(BlockingIOError):
-            while connection.recv(65536, socket.MSG_DONTWAIT):
-                pass
-            return False
-        return True
-
-    with socket.create_server(("127.0.0.1", 0), backlog=256) as silent, ExitStack() as stack:
-        silent.settimeout(0.05)
-        client = stack.enter_context(kvstore.connect(f"https://127.0.0.1:{silent.getsockname()[1]}", timeout=2))
-        threads = stack.enter_context(ThreadPoolExecutor(64))
-        calls = [threads.submit(client.get, "k") for _ in range(64)]
-        accepted, most = [], 0
-        while not all(call.done() for call in calls):
-            with suppress(TimeoutError):
-                accepted.append(stack.enter_context(silent.accept()[0]))
-                most = max(most, sum(map(is_open, accepted)))
-    assert {type(call.exception()) for call in calls} == {kvstore.NoNodeReachable}
-    assert 0 < most <= blocking.HANDSHAKES_MAX
 
 
 def test_proxy_gets_its_password_instead_of_the_token(serve):

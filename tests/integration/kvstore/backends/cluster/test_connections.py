@@ -262,7 +262,7 @@ async def test_endpoint_may_be_an_ipv6_address_without_brackets() -> None:
 async def test_https_to_a_node_without_tls_suggests_http() -> None:
     async with raw_node(OK) as node, NodesWithoutRetries([node.url.replace("http:", "https:")]) as client:
         with pytest.raises(NoNodeReachable, match="use http:// instead of https://"):
-            await client.request("PUT", "/v1/kv/k", body=b"v")
+            await client.request("PUT", "/v1/kv/k", body=b"v", timeout_s=0.5)
 
 
 @pytest.mark.parametrize("body", ["", "<html>", "[1]", '{"code": 7}'])
@@ -350,7 +350,7 @@ async def test_closed_liveness_probe_sends_no_requests() -> None:
     """Calls may still be running after close(), for example if asyncio.gather() raised the error of another call."""
     probed: list[str] = []
 
-    async def send_probe(endpoint: str, _timeout_s: float) -> None:
+    async def send_probe(endpoint: str, *_timeouts_s: float) -> None:
         probed.append(endpoint)
 
     probe = LivenessProbe(send_probe)

@@ -1,0 +1,98 @@
+"""Chooses the node for the next attempt of one request.
+
+If there are several nodes, a write is sent only to one that has just responded. The nodes are probed in their order,
+and a slow probe goes on while the next starts, because its node may only be far away.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING
+
+from kvstore.backends.cluster.node_request import Request
+from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S
+from kvstore.backends.cluster.pool.node_pool import NodePool
+from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
+from kvstore.backends.scheduling.race import Race
+from kvstore.errors import KvstoreError, NoNodeReachable
+
+if TYPE_CHECKING:
+    from kvstore.backends.cluster.routing.route import Destination
+
+NEXT_PROBE_SHARE = 1 / 8
+"""The fraction of a short timeout after which the next node is probed too, so that a write can pass several nodes."""
+
+
+class NodeChoice:
+    """The nodes that one request may still try. The owner must call stop() in the end."""
+
+    def __init__(
+        self,
+        pool: NodePool,
+        request: Request,
+        route: Destination | None,
+        policy: RetryPolicy,
+        timeout_s: float,
+        on_failure: Callable[[str, KvstoreError], None],
+    ) -> None:
+        """`on_failure` receives each endpoint that fails its probe, and must record that with the policy."""
+        self._pool = pool
+        self._request = request
+        self._route = route
+        self._policy = policy
+        self._on_failure = on_failure
+        self._probes = Race(self._probe, min(PROBE_TIMEOUT_S, timeout_s * NEXT_PROBE_SHARE), pool.deprioritize)
+
+    def pause_s(self) -> float:
+        """Return the seconds until some node may be tried."""
+        if not (not_before_s := self._policy.not_before_s):
+            return 0.0
+        return min(not_before_s.get(endpoint, -math.inf) for endpoint in self._endpoints()) - self._pool.now_s()
+
+    def delays_s(self, excluded: Collection[str] = ()) -> dict[str, float]:
+        """Return the endpoints that may still be tried, best first, with the seconds until each may be tried."""
+        now_s = self._pool.now_s()
+        not_before_s = self._policy.not_before_s
+        may_retry = self._policy.has_time_for_attempt()
+        return {
+            endpoint: not_before_s.get(endpoint, now_s) - now_s
+            for endpoint in self._endpoints()
+            if endpoint not in excluded
+            and (endpoint not in not_before_s or (may_retry and not_before_s[endpoint] < math.inf))
+        }
+
+    async def responsive_endpoint(self, excluded: Collection[str] = ()) -> str | None:
+        """Return an endpoint to which a write may be sent now, or None if all that may be tried now have failed."""
+        first = next((endpoint for endpoint, delay_s in self.delays_s(excluded).items() if delay_s <= 0), None)
+        if first is None or len(self._pool.node_endpoints) == 1 or self._needs_no_probe(first):
+            return first
+        self._pool.liveness.require_open()
+        return await self._probes.first_result(lambda: self.delays_s(excluded))
+
+    async def stop(self) -> None:
+        await self._probes.stop()
+
+    def _endpoints(self) -> list[str]:
+        if (only := self._request.only) is not None:
+            return self._pool.endpoints_of(only)
+        return list(self._pool.endpoints_in_order(self._route, self._request.is_weak))
+
+    def _needs_no_probe(self, endpoint: str) -> bool:
+        follower = self._pool.follower
+        return self._pool.liveness.responded_recently(endpoint) and (follower is None or follower.is_verified(endpoint))
+
+    async def _probe(self, endpoint: str) -> str | None:
+        pool = self._pool
+        error: KvstoreError | None = None
+        try:
+            if not await pool.addresses.is_one_node(endpoint, self._policy.connect_s()):
+                return None
+            if not self._needs_no_probe(endpoint):
+                error = await pool.liveness.probe(endpoint, self._policy.connect_s())
+        except NoNodeReachable as unresolved:
+            error = unresolved
+        if error is None:
+            return endpoint
+        self._on_failure(endpoint, error)
+        return None
