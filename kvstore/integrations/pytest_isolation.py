@@ -46,7 +46,7 @@ class Isolation:
 
     @pytest.hookimpl(hookwrapper=True, tryfirst=True)
     def pytest_make_collect_report(self, collector: pytest.Collector) -> Iterator[None]:
-        file_or_directory = collector.getparent(pytest.File) or collector
+        file_or_directory = collector.getparent(pytest.File) or collector  # type: ignore[type-abstract]
         with self._importing(self._covers_whole_run or file_or_directory in self._isolated_collectors):
             yield
 

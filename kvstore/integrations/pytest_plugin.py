@@ -70,7 +70,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collectstart(collector: pytest.Collector) -> None:
     """Isolate the import of a file if an autouse fixture will give its tests a kvstore fixture."""
-    if collector.getparent(pytest.File) in (None, collector):
+    if collector.getparent(pytest.File) in (None, collector):  # type: ignore[type-abstract]
         # A test without arguments has exactly the autouse fixtures and what they request. This one is never run.
         probe = pytest.Function.from_parent(collector, name="kvstore_probe", callobj=lambda: None)
         if _has_kvstore_fixture(probe.fixturenames):
