@@ -20,7 +20,7 @@ run: $(VENV)/.runs
 # The tests that depend on timing then run one at a time.
 test: SELECTED = and not extended
 test-all: export TMPDIR ?= /tmp
-test-all: rclone
+test-all: rclone newest-python
 test test-all: $(VENV)/.develops
 	@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone $(SELECTED)"
 	@$(BIN)/python -m pytest -m "alone $(SELECTED)" $$(grep -rlF --include='test_*.py' mark.alone tests)
@@ -52,7 +52,7 @@ django-test: $(VENV)/.develops
 # the responses. Missing programs are installed in .compat, with micromamba and pip.
 COMPAT_STEPS ?= 10000
 COMPAT_TESTS := tests/e2e/consul/programs
-.PHONY: compat compat-quick-programs rclone
+.PHONY: compat compat-quick-programs rclone newest-python
 compat: $(VENV)/.develops
 	@$(COMPAT_TESTS)/install.sh all
 	@$(BIN)/python -m pytest -rs --timeout=900 $(COMPAT_TESTS)/test_*.py $(COMPAT_TESTS)/slow_*.py
@@ -65,6 +65,10 @@ compat-quick-programs:
 # Installs rclone for the test of the backup guide. If that fails, the other tests still run.
 rclone:
 	-@$(COMPAT_TESTS)/install.sh rclone
+
+# Installs the newest Python for the tests of closing and mocked time. If that fails, the other tests still run.
+newest-python:
+	-@$(COMPAT_TESTS)/install.sh python
 
 # Generates valid and invalid requests from /openapi.json, and checks that a node behaves as that document describes.
 description: $(VENV)/.develops
