@@ -11,7 +11,7 @@ includes self-renewing lock objects, value comparison, iteration over listings, 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from msgspec import Struct, UnsetType
 
@@ -20,6 +20,9 @@ from kvstore.api.sessions import SessionVersions
 from kvstore.backends.events import EventBatch
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
+
+if TYPE_CHECKING:
+    from kvstore.backends.copy_state import CopyState
 
 BatchResults = list[values.Value | values.Written | KvstoreError | None]
 """The results of a batch: one result or error per operation, in order."""
@@ -239,6 +242,9 @@ class Store(Protocol):
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """Return the result of a vote, or None if no candidate has been proposed yet."""
+
+    def copy_state(self, prefix: str, timeout_s: float) -> CopyState:
+        """Return the data that `kvstore copy` keeps in this store for a prefix. Each of its calls has this timeout."""
 
 
 class BlockingStore(Protocol):

@@ -2,6 +2,7 @@
 
 StorageError
 ├── FileUnusable    foreign file, newer schema, network file system or rejected setting; nothing was changed
+│   └── FileReplaced  the file was removed or replaced while it was open
 ├── FileBusy        another process has locked the file; nothing was read or written, and the call may be retried
 ├── EntryCorrupt    a row or a page is corrupt; nothing was written
 ├── FileFailed      an I/O error occurred; nothing was written
@@ -16,6 +17,10 @@ from kvstore.storage.engine import StorageError
 
 class FileUnusable(StorageError):
     """The database file cannot be used, for example because it belongs to another program. Nothing was changed."""
+
+
+class FileReplaced(FileUnusable):
+    """The database file was removed or replaced while it was open."""
 
 
 class FileBusy(StorageError):

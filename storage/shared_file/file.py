@@ -24,7 +24,14 @@ from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
 from kvstore.storage.shared_file.direct import DirectReadDeclined, DirectReader
-from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, FileUnusable, busy_in_this_process
+from kvstore.storage.shared_file.errors import (
+    EntryCorrupt,
+    FileBusy,
+    FileFailed,
+    FileReplaced,
+    FileUnusable,
+    busy_in_this_process,
+)
 from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction, WriteTransaction
@@ -177,7 +184,7 @@ class SharedFile:
             self._disconnect()
             self._was_replaced = True  # This is permanent, because a new file may soon reuse the old inode.
         if self._was_replaced:
-            raise FileUnusable(
+            raise FileReplaced(
                 f"The file {self.path} was removed or replaced while it was in use. Nothing was read or written. "
                 "Close the file in every process and open it again."
             )

@@ -43,6 +43,7 @@ from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed,
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.pool.known_members import KnownMembers
+    from kvstore.backends.copy_state import CopyState
     from kvstore.backends.history import HistoryStore
 
 LOCKS_PAGE_SIZE = "1000"
@@ -281,6 +282,11 @@ class HttpStore:
         from kvstore.backends.cluster import watch  # noqa: PLC0415 - imports aiohttp, which is slow
 
         return watch.changes(self._nodes, prefix, after, with_values, self.timeout_s)
+
+    def copy_state(self, prefix: str, timeout_s: float) -> CopyState:
+        from kvstore.backends.cluster.copy_state import HttpCopyState  # noqa: PLC0415 - for a fast CLI start
+
+        return HttpCopyState(self._nodes, prefix, timeout_s)
 
     async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
         """Run a batch of independent operations, and return one result per operation, in the same order."""

@@ -113,7 +113,8 @@ class Engine(Protocol):
       Reads raise this error too.
 
     An engine may also have an integer attribute `clock_offset_ms`, which says how far the store's clock is ahead of the
-    local clock. Expiry times then follow the store's clock.
+    local clock. Expiry times then follow the store's clock. A string attribute `cluster_id` lets `kvstore copy`
+    recognise the store under another address.
     """
 
     writes_max: int

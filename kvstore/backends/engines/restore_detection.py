@@ -64,7 +64,7 @@ async def read_fingerprint(call: EngineCall, prefix: bytes, revision: int) -> Pr
         start: bytes | None = low
         while start is not None and start < high:
             call.reset_deadline()
-            found = await _read_history(
+            found = await read_history(
                 call, call.engine.scan, start, high, LIST_LIMIT_MAX, at=revision, with_values=False
             )
             cells = [cell for cell in found.cells if layout.is_visible(cell.key)]
@@ -72,7 +72,7 @@ async def read_fingerprint(call: EngineCall, prefix: bytes, revision: int) -> Pr
             for cell in cells:
                 keys_hash ^= _key_hash(cell.key, cell.revision)
             if newest := [cell.key for cell in cells if cell.revision == revision]:
-                for cell in (await _read_history(call, call.engine.read, newest, at=revision)).cells:
+                for cell in (await read_history(call, call.engine.read, newest, at=revision)).cells:
                     values_hash ^= _value_hash(cell.key, cell.value)
     return PrefixFingerprint(revision, keys_hash, values_hash)
 
@@ -86,7 +86,7 @@ async def with_previous_values(call: EngineCall, changes: list[Change]) -> list[
     if not keys or getattr(call.engine, "reports_previous_values", False) or changes[0].revision == 1:
         return changes
     try:
-        found = await _read_history(call, call.engine.read, keys, at=changes[0].revision - 1)
+        found = await read_history(call, call.engine.read, keys, at=changes[0].revision - 1)
     except Compacted:  # The fingerprint may now be wrong, which only makes the watch list its keys when it resumes.
         return changes
     cells: dict[bytes, Cell | None] = {cell.key: cell for cell in found.cells}
@@ -97,7 +97,7 @@ async def with_previous_values(call: EngineCall, changes: list[Change]) -> list[
     return completed
 
 
-async def _read_history(
+async def read_history(
     call: EngineCall, read: Callable[..., Awaitable[Found]], *arguments: Any, **keywords: Any
 ) -> Found:
     """Read at a fixed revision. A compacted revision never comes back, so that error is not retried."""

@@ -28,6 +28,7 @@ from kvstore.backends.engines import layout, locks, watch
 from kvstore.backends.engines.address import resolve_engine
 from kvstore.backends.engines.batches import EngineBatch
 from kvstore.backends.engines.calls import EngineCall, contention_error
+from kvstore.backends.engines.copy_state import EngineCopyState
 from kvstore.backends.engines.engine import Engine, Write
 from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout_version import LayoutVersion
@@ -176,6 +177,9 @@ class EngineStore(LocalStore):
         """Stream the changes to the keys with a prefix, including the changes that other programs make."""
         encoded_prefix, _ = local_ops.validate_page_bounds(prefix, None)
         return watch.changes(self._call(None, is_read=True), encoded_prefix, after, with_values)
+
+    def copy_state(self, prefix: str, timeout_s: float) -> EngineCopyState:
+        return EngineCopyState(partial(self._call, timeout_s), prefix)
 
     async def _run_batch(
         self, operations: Sequence[values.Operation], items: Sequence[BatchItem], level: Level, options: CallOptions

@@ -28,6 +28,7 @@ from kvstore.backends.events import EventBatch
 from kvstore.backends.file import entries, idempotency, snapshots, watch
 from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.boot_id import monotonic_clock_id
+from kvstore.backends.file.copy_state import FileCopyState
 from kvstore.backends.file.entries import NeedsWriteTransaction
 from kvstore.backends.file.history import FileHistory
 from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fingerprints
@@ -219,6 +220,10 @@ class FileStore(LocalStore):
 
     def history_store(self, timeout_s: float) -> FileHistory:
         return FileHistory(self._read_or_write, self._write, self._clock.wall_ms, timeout_s)
+
+    def copy_state(self, prefix: str, timeout_s: float) -> FileCopyState:
+        read, write = partial(self._read, timeout_s=timeout_s), partial(self._write, timeout_s=timeout_s)
+        return FileCopyState(self._file.path, read, write, prefix)
 
     def _consistency_level(self, options: CallOptions) -> Level:
         level = Level.STRONG if options.consistency is None else validation.level(options.consistency)

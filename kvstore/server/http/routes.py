@@ -15,6 +15,7 @@ from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.handlers import (
     atomic_operations,
     console,
+    copies,
     history,
     locks,
     membership,
@@ -79,6 +80,7 @@ def build_route_table(service: HttpService, streams: WatchStreams) -> RouteTable
         by_path=(
             _multi_key_routes(service, streams)
             | _policy_routes(service)
+            | _copy_routes(service)
             | _cluster_routes(service)
             | _snapshot_and_token_routes(service)
             | _node_routes(service, reference)
@@ -137,6 +139,23 @@ def _policy_routes(service: HttpService) -> RouteGroup:
         paths.HISTORY: _get_and_head(
             Route(history.plan_rollback, READ_PREFIX, "page", parsers["rollback"], None, _no_body)
         ),
+    }
+
+
+def _copy_routes(service: HttpService) -> RouteGroup:
+    """Return the routes with which `kvstore copy` recognises its source. They need a quorum, so no offline token."""
+    parser = service.query_parsers["copy"]
+    read_some = Requirement(Scope.PREFIX, (Permission.READ,))
+    write_prefix = Requirement(Scope.WHOLE_PREFIX, (Permission.WRITE,))
+    return {
+        paths.COPY_MARKS: {
+            **_get_and_head(Route(copies.show_marks, read_some, "page", parser, None, _no_body)),
+            "POST": Route(copies.add_mark, read_some, "batch", parser, None, _json_body),
+        },
+        paths.COPY_SOURCES: {
+            **_get_and_head(Route(copies.list_records, READ_PREFIX, "page", parser, None, _no_body)),
+            "PUT": Route(copies.save_record, write_prefix, "batch", parser, None, _json_body),
+        },
     }
 
 

@@ -234,6 +234,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "history": QueryParser("a history", ("limit", "before", "version", "timeout"), level),
         "erase": QueryParser("a request to erase a history", ("timeout",), level),
         "rollback": QueryParser("a rollback plan", ("prefix", "at", "after", "timeout"), level, required="at"),
+        "copy": QueryParser("the state of a copy", ("prefix", "timeout"), level),
         "token": QueryParser("a token", ("timeout",), level),
         "none": QueryParser("this route", (), level),
     }

@@ -59,6 +59,8 @@ def required_permission(method: str, path: str) -> str | None:
         return "write:app read:app"
     if path.startswith(("/v1/kv", "/v1/count", "/v1/watch", "/v1/append", "/v1/touch", "/v1/cluster/partitions")):
         return "read:app" if method in ("GET", "HEAD") else "write:app"
+    if path.startswith("/v1/copy-"):
+        return "write:app" if method == "PUT" else "read:app"
     if path in ("/v1/cluster/homes", "/v1/stats/history"):
         return None
     if path.startswith("/v1/replicas") or (path.startswith("/v1/history") and method != "DELETE"):
@@ -74,6 +76,7 @@ async def test_every_route_requires_its_documented_permission(
     monkeypatch.setattr(failed_attempts, "UNDELAYED_FAILURES", 1_000)
     queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch", "/v1/replicas"), "?prefix=app/")
     queries |= dict.fromkeys(("/v1/cluster/partitions", "/v1/replicas/values"), "?key=app/x")
+    queries |= dict.fromkeys(("/v1/copy-marks", "/v1/copy-sources"), "?prefix=app/")
     queries["/v1/history"] = "?prefix=app/&at=2030-01-01T00:00:00Z"
     neighbour = await create_token(
         secured_node, *(f"{permission}:{prefix}" for permission in PERMISSIONS for prefix in ("ap", "apple", "app/x/y"))

@@ -1,0 +1,73 @@
+"""The marks and source records of `kvstore copy` in a cluster, which has two routes for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from msgspec import convert, json
+
+from kvstore.api.copy_state import Lineage, Mark
+from kvstore.api.paths import CLUSTER, COPY_MARKS, COPY_SOURCES
+from kvstore.backends.cluster.encoding.requests import JSON
+from kvstore.backends.cluster.encoding.responses import decode_response
+from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.errors import DiskFull, KvstoreError, Unavailable, Unsupported
+
+T = TypeVar("T")
+
+
+class HttpCopyState:
+    """Implements CopyState for a cluster.
+
+    A node of an older release is not passed over, because the lineage must come from the node that serves the reads.
+    """
+
+    def __init__(self, nodes: Nodes, prefix: str, timeout_s: float) -> None:
+        self._nodes = nodes
+        self._query = {"prefix": prefix}
+        self._timeout_s = timeout_s
+
+    async def lineage(self, mark_after: Mark | None = None) -> Lineage:
+        with suppress(Unsupported):
+            if mark_after is not None:
+                with suppress(DiskFull):
+                    return await self._send(self._write("POST", COPY_MARKS, mark_after), _lineage_of)
+            return await self._send(Request("GET", COPY_MARKS, self._query), _lineage_of)
+        with suppress(Unsupported):
+            return await self._send(Request("GET", CLUSTER, is_timed=False), _lineage_of_overview)
+        return Lineage()
+
+    async def records(self) -> dict[str, str]:
+        request = Request("GET", COPY_SOURCES, self._query)
+        return await self._send(request, lambda body: convert(body["records"], dict[str, str]))
+
+    async def save_record(self, copy_id: str, record: str) -> None:
+        await self._send(self._write("PUT", COPY_SOURCES, {"copy_id": copy_id, "record": record}), dict)
+
+    def _write(self, method: str, path: str, body: object) -> Request:
+        return Request(method, path, self._query, JSON, json.encode(body), may_repeat=True)
+
+    async def _send(self, request: Request, decode: Callable[[Any], T]) -> T:
+        """Send a request, and decode the JSON response. Raise Unsupported if a node or a proxy lacks the route."""
+        try:
+            response = await self._nodes.send(request, self._timeout_s)
+        except KvstoreError as error:
+            if error.status in (404, 405) or error.code == "status-403":
+                detail = f"Unsupported route {request.path}: the node runs an older release, or a proxy blocks it."
+                raise Unsupported(detail, status=error.status, feature="copy-state") from error
+            raise
+        return decode_response(response, lambda response: decode(response.json()), is_read=request.is_read)
+
+
+def _lineage_of(body: Any) -> Lineage:
+    return convert(body, Lineage)
+
+
+def _lineage_of_overview(overview: Any) -> Lineage:
+    members = overview["members"]
+    incarnations = tuple(member["incarnation"] for member in members if member["incarnation"])
+    if not overview["epoch"] or 2 * len(incarnations) < len(members):
+        raise Unavailable("Quorum unavailable: the node has not heard from a majority of its cluster yet.")
+    return Lineage(None, overview["cluster_id"], incarnations)

@@ -1,0 +1,74 @@
+"""The marks and source records of `kvstore copy` in an engine, which are keys under the reserved prefix."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from kvstore.api.copy_state import (
+    MARKS_KEY,
+    Lineage,
+    Mark,
+    MarkTable,
+    decode_records,
+    records_key,
+    with_next_mark,
+    with_record,
+)
+from kvstore.backends.engines import layout
+from kvstore.backends.engines.calls import EngineCall
+from kvstore.backends.engines.engine import Compacted, Write
+from kvstore.backends.engines.restore_detection import read_history
+from kvstore.errors import DiskFull, NotAllowed
+
+MARKS = layout.RESERVED + MARKS_KEY
+
+
+class EngineCopyState:
+    """Implements CopyState for an engine, and also reads the engine's history."""
+
+    def __init__(self, new_call: Callable[..., EngineCall], prefix: str) -> None:
+        self._new_call = new_call
+        self._prefix = prefix
+        self._records_key = layout.RESERVED + records_key(prefix)
+
+    async def lineage(self, mark_after: Mark | None = None) -> Lineage:
+        if mark_after is not None:
+            with suppress(NotAllowed, DiskFull):
+                await self._update(MARKS, partial(with_next_mark, mark_after))
+        call = self._new_call(is_read=True)
+        try:
+            found = await call.retry(call.engine.read, [MARKS])
+            marks = layout.decode(found.cells[0], MarkTable) if found.cells else MarkTable()
+        except NotAllowed:
+            found = await call.retry(call.engine.scan, *layout.key_range(self._prefix.encode()), 1, with_values=False)
+            marks = None
+        return Lineage(marks, getattr(call.engine, "cluster_id", ""), revision=found.revision)
+
+    async def digest_at(self, revision: int, keys: Sequence[str]) -> str | None:
+        """Return a hash of the state that these keys had at a revision, or None if that revision is compacted."""
+        call = self._new_call(is_read=True)
+        try:
+            found = await read_history(call, call.engine.read, [key.encode() for key in keys], at=revision)
+        except Compacted:
+            return None
+        return layout.digest(
+            b"".join(b"%b\0%d\0%d\0%b" % (key, at, len(value), value) for key, value, at, _ in sorted(found.cells))
+        )
+
+    async def records(self) -> dict[str, str]:
+        cell = await self._new_call(is_read=True).read_cell(self._records_key)
+        return decode_records(cell.value if cell else None)
+
+    async def save_record(self, copy_id: str, record: str) -> None:
+        await self._update(self._records_key, partial(with_record, copy_id, record))
+
+    async def _update(self, key: bytes, change: Callable[[bytes | None], bytes | None]) -> None:
+        call = self._new_call()
+        with call.writing():
+            while True:
+                cell = await call.read_cell(key)
+                value = change(cell.value if cell else None)
+                if value is None or await call.commit({key: cell.revision if cell else 0}, [Write(key, value)]):
+                    return
