@@ -44,6 +44,14 @@ _per_side_credentials = combine_options(
 @option("--check", "--check-only", "only_checks", is_flag=True, help="Only compare FROM and TO, and write nothing.")
 @option("--delete", is_flag=True, help="Delete the keys that exist in TO but not in FROM.")
 @option(
+    "--accept-source",
+    metavar="[ID]",
+    is_flag=False,
+    flag_value="once",
+    help="Overwrite TO although FROM was replaced or has gone back to an earlier state. ID is in the error message, "
+    "and works only once. `always` accepts any FROM at every start.",
+)
+@option(
     "--metrics",
     type=ParsedType("HOST:PORT", lambda text: parse_address(text, port_min=0)),
     help="With --follow, serve the replication lag and other Prometheus metrics at http://HOST:PORT/metrics.",
@@ -68,6 +76,7 @@ def copy_command(
     follow: bool,
     only_checks: bool,
     delete: bool,
+    accept_source: str | None,
     metrics: HostPort | None,
     timeout: float | None,
     **files: str | None,
@@ -83,7 +92,8 @@ def copy_command(
 
     Values, content types and TTLs are copied, and overwrite the same keys in TO. Versions, locks, fencing tokens, votes
     and access tokens are not copied. Afterwards every key is compared, and the exit code is 9 if a key differs or was
-    rejected. To resume an interrupted copy, run the same command again.
+    rejected. To resume an interrupted copy, run the same command again. If FROM was replaced or has gone back to an
+    earlier state, the copy stops before it writes, with exit code 4.
 
     To use a different access token for each side, set KVSTORE_FROM_TOKEN and KVSTORE_TO_TOKEN.
     """
@@ -107,6 +117,8 @@ def copy_command(
             raise click.UsageError(endpoints.SAME_STORE_MESSAGE)
         if follow and "backup" in (source_location.kind, target_location.kind):
             raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
-        job = run.CopyJob(source_location, target_location, prefix, follow, only_checks, delete, timeout, metrics)
+        job = run.CopyJob(
+            source_location, target_location, prefix, follow, only_checks, delete, timeout, metrics, accept_source
+        )
         report = job.run()
     render.show_copy_report(report, options.output, only_checks=only_checks)

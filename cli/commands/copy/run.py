@@ -15,11 +15,12 @@ from kvstore.api.addresses import HostPort, parse_endpoints
 from kvstore.api.connection_problems import CERTIFICATE, connection_problem
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
+from kvstore.cli.commands.copy.guarding import guarding_source
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import check_progress, summarize_backup
 from kvstore.cli.common.backups.snapshot import save_snapshot
 from kvstore.cli.common.connect import no_response_as_unreachable
-from kvstore.cli.common.errors import CommandFailed, describe_error, exit_code_of
+from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error, exit_code_of
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain
@@ -29,6 +30,8 @@ from kvstore.tools.copy.copier import Copier, check
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.follower import Follower
 from kvstore.tools.copy.report import CopyReport
+from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard, allow_reverse_copy
+from kvstore.tools.copy.source_records import SourceRecords
 
 COMPLETE_STATUS = "the copy is complete"
 UNFINISHED_COPY_STATUS = "the copy is not complete; run the same command again to resume"
@@ -53,6 +56,8 @@ class CopyJob:
     timeout_s: float
     """How long to keep retrying when the source or the target does not respond."""
     metrics_address: HostPort | None = None
+    accepted_source: str | None = None
+    """The value of --accept-source."""
 
     def run(self) -> CopyReport:
         """Run the copy or the comparison, and return its report.
@@ -64,6 +69,10 @@ class CopyJob:
             self._next_retry_notice_s = 0.0
             try:
                 signals.run(self._run())
+            except SourceChanged as error:
+                raise CommandFailed(str(error), ExitCode.CONDITION_FAILED) from None
+            except UnknownCheckpointVersion as error:
+                raise CommandFailed(str(error)) from None
             except KvstoreError as error:
                 raise _command_error(error, signals.change_status(), "A request failed during the copy: ") from None
             except OSError as error:
@@ -156,15 +165,36 @@ class CopyJob:
         signals.set_change_status(UNFINISHED_COPY_STATUS)
         with closing(self._open_checkpoint()) as checkpoint:
             copier = Copier(source, target, checkpoint, self._report, deletes=self.deletes)
-            if self.follows and isinstance(source, StoreEndpoint):
-                follower = Follower(source, copier)
-                async with self._serving_metrics(follower):
-                    await self._follow(follower)
+            if isinstance(source, StoreEndpoint):
+                await self._copy_between_stores(source, copier, checkpoint)
             else:
                 await copier.run()
-            if not self._report.different.count and not self._report.refused:
+            if self._report.is_complete:
                 checkpoint.delete()
                 signals.set_change_status(COMPLETE_STATUS)
+
+    async def _copy_between_stores(self, source: StoreEndpoint, copier: Copier, checkpoint: CopyCheckpoint) -> None:
+        """Run a copy whose source can change, and stop it if that source is replaced or goes back."""
+        report = self._report
+
+        async def on_caught_up() -> None:
+            if report.is_complete:
+                records = SourceRecords(source, self.source.identifiers, report.print_line)
+                await allow_reverse_copy(records, copier.target, self.target.identifiers)
+
+        records = SourceRecords(copier.target, self.target.identifiers, report.print_line)
+        guard = SourceGuard(source, self.source.identifiers, records, report)
+        await guard.identify(self.accepted_source, checkpoint, is_lasting=self.follows or self.deletes)
+        async with guarding_source(guard, self.source, self.prefix):
+            if self.follows:
+                follower = Follower(source, copier, on_caught_up)
+                async with self._serving_metrics(follower):
+                    await self._follow(follower, guard)
+            else:
+                await copier.run()
+        await on_caught_up()
+        if report.is_complete:
+            await guard.finish()
 
     def _open_checkpoint(self) -> CopyCheckpoint:
         """Open the file that records the copied keys, so that an interrupted copy can be resumed.
@@ -174,8 +204,6 @@ class CopyJob:
         try:
             # These arguments are hashed into the file's name. Changing them would orphan existing checkpoints.
             return CopyCheckpoint(*self.source.identifiers, "to", *self.target.identifiers, self.prefix)
-        except UnknownCheckpointVersion as error:
-            raise CommandFailed(str(error)) from None
         except OSError as error:
             self._report.print_line(
                 f"cannot open the checkpoint {error.filename}: {error.strerror}; if this copy is interrupted, "
@@ -191,12 +219,12 @@ class CopyJob:
         self._report.print_line(f"serving metrics on http://{HostPort(*self._listener.getsockname()[:2])}/metrics")
         return serving_metrics(self._listener, follower, self._report)
 
-    async def _follow(self, follower: Follower) -> None:
+    async def _follow(self, follower: Follower, guard: SourceGuard) -> None:
         """Keep copying changed keys until a signal arrives.
 
         The first signal finishes the copy cleanly, and the second aborts it.
         """
-        running = asyncio.ensure_future(follower.run())
+        running = asyncio.ensure_future(guard.check_during(follower.run()))
         with suppress(asyncio.CancelledError):
             await asyncio.wait([running])
         if not running.done():

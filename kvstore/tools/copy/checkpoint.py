@@ -29,7 +29,7 @@ HEADER = MAGIC + b"%07d\n" % VERSION
 
 
 class UnknownCheckpointVersion(Exception):
-    """The checkpoint file has a format that this release cannot read. The file was not changed."""
+    """The checkpoint file or a source record has a format that this release cannot read. It was not changed."""
 
 
 class CopyCheckpoint:
@@ -43,7 +43,9 @@ class CopyCheckpoint:
 
         `names` identify the copy, and their hash is the file name. Without names, a temporary file is used.
         """
-        self._path = _state_directory() / sha256(ascii(names).encode()).hexdigest()[:32] if names else None
+        self._path = state_file("copies", names) if names else None
+        if self._path:
+            self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
         self._file: IO[bytes] = self._path.open("a+b") if self._path else TemporaryFile("a+b")  # noqa: SIM115
         self._hashes: defaultdict[bytes, bytearray] = defaultdict(bytearray)
         """The hashes of the copied keys and values, grouped by their first two bytes.
@@ -51,7 +53,7 @@ class CopyCheckpoint:
         They are read from the checkpoint file on demand, and only once.
         """
         try:
-            self._read_bytes = self._prepare()
+            self._header_bytes = self._read_bytes = self._prepare()
         except BaseException:
             self._file.close()
             raise
@@ -79,6 +81,14 @@ class CopyCheckpoint:
             )
         self._file.truncate(size // HASH_BYTES * HASH_BYTES)  # A full disk may have cut the last hash.
         return len(HEADER) if header == HEADER else 0
+
+    @property
+    def is_empty(self) -> bool:
+        return self._file.seek(0, os.SEEK_END) == self._header_bytes
+
+    def clear(self) -> None:
+        """Forget the recorded keys, because they came from another source. Call this before recorded_keys()."""
+        self._file.truncate(self._header_bytes)
 
     def record(self, items: Iterable[KeyState]) -> None:
         """Record in the checkpoint file that these keys and values come from the source of the copy."""
@@ -109,10 +119,10 @@ class CopyCheckpoint:
         self._file.close()
 
 
-def _state_directory() -> Path:
-    directory = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore", "copies")
-    directory.mkdir(0o700, parents=True, exist_ok=True)
-    return directory
+def state_file(kind: str, names: tuple[str, ...]) -> Path:
+    """Return the path of the file for these names in the state directory `kind`, which may not exist yet."""
+    directory = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore", kind)
+    return directory / sha256(ascii(names).encode()).hexdigest()[:32]
 
 
 def _hash(item: KeyState) -> bytes:

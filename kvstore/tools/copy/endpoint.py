@@ -12,7 +12,7 @@ import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice, pairwise
 from math import inf
 from time import monotonic
@@ -20,6 +20,7 @@ from typing import TypeVar
 
 from kvstore import errors
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
+from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import BatchResults, CallOptions, ListOptions, Store
@@ -69,6 +70,16 @@ class StoreEndpoint:
         self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
         """The shortest TTL that the store accepts. An engine reports its own minimum when it rejects a shorter TTL."""
+        self.after_read: Callable[[Iterable[tuple[str, str]], bool], Awaitable[None]] | None = None
+        """Is awaited before pages() or read() returns a result, and can prevent that by raising an error.
+
+        It gets each key with its version, which is empty for a missing key, and whether the keys were read by name. The
+        read is repeated after a transient error.
+        """
+
+    @cached_property
+    def copy_state(self) -> CopyState:
+        return self.store.copy_state(self.prefix, min(ATTEMPT_TIMEOUT_S, self.timeout_s))
 
     async def sample_keys(self) -> set[tuple[str, str]]:
         """Return the first keys and their versions. There are no retries, so that a wrong address fails quickly."""
@@ -94,7 +105,7 @@ class StoreEndpoint:
         if before == after != in_target and not before & in_target:
             return False
         async with target.probe() as key:
-            return await self._retry(partial(self.store.exists, key, self._options))
+            return await self.retry(partial(self.store.exists, key, self._options))
 
     @asynccontextmanager
     async def probe(self) -> AsyncIterator[str]:
@@ -103,11 +114,11 @@ class StoreEndpoint:
         A copy skips such keys. The write is not retried if the disk is full.
         """
         key = self.prefix + PROBE_PREFIX + secrets.token_hex(8)
-        await self._retry(partial(self.store.write, Put(key, b"", ttl=PROBE_TTL_S), self._options), PROBE_REJECTIONS)
+        await self.retry(partial(self.store.write, Put(key, b"", ttl=PROBE_TTL_S), self._options), PROBE_REJECTIONS)
         try:
             yield key
         finally:
-            await self._retry(partial(self.store.write, Delete(key), self._options), PROBE_REJECTIONS)
+            await self.retry(partial(self.store.write, Delete(key), self._options), PROBE_REJECTIONS)
 
     async def count(self) -> int:
         """Return the approximate number of keys.
@@ -118,7 +129,7 @@ class StoreEndpoint:
         after = None
         options = CallOptions("weak", timeout_s=ATTEMPT_TIMEOUT_S)
         while True:
-            page_count, after = await self._retry(partial(self.store.count_page, self.prefix, after, options))
+            page_count, after = await self.retry(partial(self.store.count_page, self.prefix, after, options))
             total += page_count
             if after is None:
                 return total
@@ -150,31 +161,48 @@ class StoreEndpoint:
         return asyncio.ensure_future(self._page(section, after))
 
     async def _page(self, section: ListOptions, after: str | None) -> _SectionPage:
-        page = await self._retry(
-            partial(
-                self.store.page, self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True, listing=section
+        async def attempt() -> _SectionPage:
+            page = await self.store.page(
+                self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True, listing=section
             )
-        )
-        return [_item(entry) for entry in page.entries if not is_probe(entry.key)], section, page.next
+            items = [_item(entry) for entry in page.entries if not is_probe(entry.key)]
+            if self.after_read:
+                await self.after_read([(item.key, item.version) for item in items], False)
+            return items, section, page.next
+
+        return await self.retry(attempt)
 
     async def read(self, keys: Sequence[str]) -> dict[str, KeyState | None]:
         """Read keys and return their states, with None for a key that does not exist.
 
         The result has at least one key. It omits keys whose read failed or that did not fit into one response.
         """
+
+        async def attempt() -> dict[str, KeyState | None]:
+            items = await self._read_once(keys)
+            if self.after_read:
+                await self.after_read([(key, item.version if item else "") for key, item in items.items()], True)
+            return items
+
+        return await self.retry(attempt)
+
+    async def versions(self, keys: Sequence[str]) -> dict[str, str]:
+        """Return the versions of those keys that exist, without retries and without calling `after_read`."""
         items: dict[str, KeyState | None] = {}
+        while unread := [key for key in keys if key not in items]:
+            items |= await self._read_once(unread)
+        return {key: item.version for key, item in items.items() if item}
 
-        async def attempt() -> None:
-            results = await self.store.batch([Get(key) for key in keys], self._options)
-            for key, result in zip(keys, results, strict=True):
-                if isinstance(result, Value):
-                    items[key] = _item(result)
-                elif result is None or _is_invalid_key(result):
-                    items[key] = None
-            if not items:
-                raise next(entry for entry in results if isinstance(entry, KvstoreError))
-
-        await self._retry(attempt)
+    async def _read_once(self, keys: Sequence[str]) -> dict[str, KeyState | None]:
+        items: dict[str, KeyState | None] = {}
+        results = await self.store.batch([Get(key) for key in keys], self._options)
+        for key, result in zip(keys, results, strict=True):
+            if isinstance(result, Value):
+                items[key] = _item(result)
+            elif result is None or _is_invalid_key(result):
+                items[key] = None
+        if not items:
+            raise next(entry for entry in results if isinstance(entry, KvstoreError))
         return items
 
     async def write(self, pairs: Sequence[KeyPair]) -> dict[str, KvstoreError]:
@@ -205,7 +233,7 @@ class StoreEndpoint:
                 raise failed[0]
 
         while pending:
-            await self._retry(attempt)
+            await self.retry(attempt)
         return refused
 
     async def _recheck_conflicts(self, keys: list[str], pending: dict[str, KeyPair]) -> None:
@@ -228,7 +256,7 @@ class StoreEndpoint:
         except KvstoreError as error:
             return [error]
 
-    async def _retry(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
+    async def retry(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
         """Call `attempt` until it succeeds or the timeout expires.
 
         Errors about corrupt data, and the error types in `final`, are not retried.

@@ -7,7 +7,7 @@ once. So events may be late or duplicated, and an older value never replaces a n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from math import inf
 from time import monotonic
 
@@ -40,7 +40,8 @@ The time is short, because applications have stopped writing and are waiting to 
 class Follower:
     """Copies a store and then applies its changes to the target continuously. It raises the same errors as Copier."""
 
-    def __init__(self, source: StoreEndpoint, copier: Copier) -> None:
+    def __init__(self, source: StoreEndpoint, copier: Copier, on_caught_up: Callable[[], Awaitable[None]]) -> None:
+        self._on_caught_up = on_caught_up
         self._source = source
         self._copier = copier
         self._report = copier.report
@@ -75,6 +76,7 @@ class Follower:
             self.lag.advance(reported_until_s)
         behind_s = monotonic() - began_s
         if not self.has_caught_up and behind_s < CAUGHT_UP_S and not self._changes.has_gap:
+            await self._on_caught_up()
             self.has_caught_up = True
             if kept := report.kept.count:  # Warn now: after the switch it is too late to copy again.
                 report.print_line(f"{kept:,} keys exist only in the target and were kept; --delete removes them")

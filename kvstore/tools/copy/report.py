@@ -47,6 +47,11 @@ class CopyReport:
     """The keys that exist only in the target and were not deleted."""
     refused: dict[str, KvstoreError] = field(default_factory=dict)
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether no key is known to differ, and the target has refused none."""
+        return not self.different.count and not self.refused
+
     def advance(self, phase: str, done: int) -> None:
         """Display that `done` keys of the source have been processed in the given phase."""
         total = None if self.keys is None else max(done, self.keys)

@@ -1,0 +1,131 @@
+"""The record in which a copy remembers its source, and the place where that record is kept.
+
+The record belongs in the target, where a copy finds it from any machine. If the target cannot store it, because it runs
+an older release or denies the write, a file in the state directory takes its place.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from msgspec import MsgspecError, Struct, json
+
+from kvstore.api.copy_state import decode_records, with_record
+from kvstore.errors import DiskFull
+from kvstore.tools.copy.checkpoint import UnknownCheckpointVersion, state_file
+from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, REJECTIONS, StoreEndpoint
+from kvstore.tools.copy.position import Position
+
+VERSION = 1
+T = TypeVar("T")
+
+
+class SourceRecord(Struct, frozen=True):
+    """What a copy knows about its source."""
+
+    version: int
+    addresses: Sequence[str]
+    position: Position
+    accept_id: str
+    """The value of --accept-source that discards this record. It changes once it has been used."""
+    serial: int = 0
+    """Counts the changes of the record, to tell whether the one in the target or the local one is newer."""
+    is_lasting: bool = False
+    """Whether the record outlives a complete copy, because a run had --follow or --delete."""
+    needs_proof: bool = False
+    """Whether the source was seen in an earlier state. Later writes can hide that, unless the source has marks."""
+    had_bare_flag: bool = False
+    """Whether the latest run had --accept-source without a value, which therefore accepts nothing in the next run."""
+
+    @property
+    def copy_id(self) -> str:
+        return self.position.mark.copy_id
+
+    def is_about(self, addresses: Sequence[str], cluster_id: str) -> bool:
+        """Return True if a store with these addresses and this cluster id stands in the place of the source."""
+        return not set(addresses).isdisjoint(self.addresses) or "" != cluster_id == self.position.cluster_id
+
+
+class SourceRecords:
+    """The records of the copies into one prefix of one store. Its methods raise KvstoreError."""
+
+    def __init__(self, store: StoreEndpoint, addresses: Sequence[str], warn: Callable[[str], None]) -> None:
+        self.store = store
+        self._path = state_file("copy-sources", (*addresses, store.prefix))
+        self._warn = warn
+        self._has_warned = False
+        self._is_local = False
+        """Whether the store has rejected a request for its records, so that only the local file is used."""
+
+    async def load(self) -> list[SourceRecord]:
+        """Return the records, newest first. Raise UnknownCheckpointVersion if one has an unsupported format."""
+        texts: list[str] = []
+        with suppress(OSError):
+            if self._path.exists() and await self.store.sample_keys():  # An empty store loses nothing.
+                texts += _decode(decode_records, self._path.read_bytes(), self._path).values()
+        try:
+            texts += (await self.store.retry(self.store.copy_state.records)).values()
+        except REJECTIONS:
+            self._is_local = True
+        records = [_decode(_decode_record, text.encode(), "the record of the source") for text in texts]
+        return sorted(records, key=lambda record: -record.serial)
+
+    async def save(self, record: SourceRecord) -> None:
+        text = json.encode(record).decode()
+        if not await self._save_in_store(record.copy_id, text):
+            self._save_locally(record.copy_id, text)
+
+    async def remove(self, record: SourceRecord) -> None:
+        await self._save_in_store(record.copy_id, "")
+        with suppress(OSError):
+            if self._path.exists():
+                self._save_locally(record.copy_id, "")
+
+    async def _save_in_store(self, copy_id: str, text: str) -> bool:
+        if self._is_local:
+            return False
+        try:
+            await self.store.retry(partial(self.store.copy_state.save_record, copy_id, text), PROBE_REJECTIONS)
+        except PROBE_REJECTIONS as error:
+            self._is_local = not isinstance(error, DiskFull)
+            return False
+        return True
+
+    def _save_locally(self, copy_id: str, text: str) -> None:
+        path = self._path
+        try:
+            path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            temporary = path.with_suffix(f".{os.getpid()}")
+            with temporary.open("wb") as file:
+                file.write(with_record(copy_id, text, path.read_bytes() if path.exists() else None))
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.replace(path)
+        except OSError as error:
+            if not self._has_warned:
+                self._warn(
+                    f"cannot record the source in TO or in {error.filename}: {error.strerror}; "
+                    "after a restart, this copy may not notice that FROM was replaced"
+                )
+            self._has_warned = True
+
+
+def _decode_record(data: bytes) -> SourceRecord:
+    record = json.decode(data, type=SourceRecord)
+    if record.version != VERSION:
+        raise MsgspecError(f"it has format version {record.version}")
+    return record
+
+
+def _decode(decode: Callable[[bytes], T], data: bytes, name: object) -> T:
+    try:
+        return decode(data)
+    except MsgspecError as error:
+        raise UnknownCheckpointVersion(
+            f"Unsupported format: this release of kvstore cannot read {name} ({error}). Nothing was copied. "
+            "Run the copy with the release that last ran it"
+        ) from None
