@@ -12,13 +12,13 @@ from contextlib import contextmanager, suppress
 class DelayingRelay:
     """Delays everything that clients send by `delay_s`, and holds it back while `is_open` is cleared."""
 
-    def __init__(self, address: str, delay_s: float) -> None:
-        """Listen on a free port in front of a HOST:PORT."""
+    def __init__(self, address: str, delay_s: float, at: tuple[str, int]) -> None:
+        """Listen at an address in front of a HOST:PORT."""
         host, _, port = address.rpartition(":")
         self._target = host, int(port)
         self._delay_s = delay_s
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
+        self.listener = socket.create_server(at)
+        self.url = f"http://{at[0]}:{self.listener.getsockname()[1]}"
         self.is_open = threading.Event()
         self.is_open.set()
 
@@ -46,9 +46,9 @@ class DelayingRelay:
 
 
 @contextmanager
-def delaying_relay(address: str, delay_s: float) -> Iterator[DelayingRelay]:
+def delaying_relay(address: str, delay_s: float, at: tuple[str, int] = ("127.0.0.1", 0)) -> Iterator[DelayingRelay]:
     """Run a relay in front of the node at this HOST:PORT."""
-    relay = DelayingRelay(address, delay_s)
+    relay = DelayingRelay(address, delay_s, at)
     threading.Thread(target=relay.serve, daemon=True).start()
     with relay.listener:
         try:
