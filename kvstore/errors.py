@@ -14,7 +14,7 @@ KvstoreError
 │   ├── Unavailable             a temporary failure; a later retry may succeed
 │   │   ├── QuorumUnavailable   too few replicas are reachable
 │   │   │   └── VersionLost     no replica has the version that a session or `at_least` requires
-│   │   ├── Overloaded          the node has too many requests
+│   │   ├── Overloaded          the node or the access token has too many requests
 │   │   └── DiskFull            the node is out of disk space
 │   ├── ConditionFailed         the key is not in the state that the request requires
 │   │   ├── VersionMismatch     the key has a different version, or does not exist

@@ -41,7 +41,7 @@ def repair_command(options: CliOptions, *, partition: int | None) -> int:
     differ.
     """
     with ProgressDisplay("repair", "partitions") as progress:
-        reports = with_nodes(options, lambda nodes: _repair(nodes, partition, progress))
+        reports = with_nodes(options, lambda nodes: _repair(nodes, partition, progress), is_bulk=True)
     summary = _summarise(reports)
     show_fields(summary if wants_json(options.output) else _with_lists_as_text(summary), options.output)
     for name in summary["unreachable"]:

@@ -22,15 +22,17 @@ if TYPE_CHECKING:  # Importing the client takes 0.2 s, and `serve` and `--help` 
 Result = TypeVar("Result")
 
 
-def with_nodes(options: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
+def with_nodes(options: CliOptions, work: Callable[[Nodes], Awaitable[Result]], *, is_bulk: bool = False) -> Result:
     """Run `work` with an HTTP client for the cluster on a new event loop, and return its result.
 
-    Each node is tried only once, so that the user sees an error immediately and can decide whether to retry.
+    A node that fails is not tried again, so that the user sees an error immediately and can decide whether to retry.
+    With `is_bulk`, the client is a BulkNodes.
     """
+    from kvstore.backends.cluster.bulk_nodes import BulkNodes  # noqa: PLC0415
     from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
 
     async def session() -> Result:
-        async with Nodes(options.endpoints, options.credentials, retry=False) as nodes:
+        async with (BulkNodes if is_bulk else Nodes)(options.endpoints, options.credentials, retry=False) as nodes:
             with no_response_as_unreachable():
                 return await work(nodes)
 
@@ -57,6 +59,7 @@ def with_store(
     *,
     retry: bool = True,
     read_only: bool = False,
+    is_bulk: bool = False,
 ) -> Result:
     """Open the selected cluster, engine or file as a Store, run `work` on a new event loop, and return its result.
 
@@ -65,6 +68,7 @@ def with_store(
         work: The function to run with the open store.
         retry: Whether to keep retrying failed nodes until the timeout. Otherwise each node is tried once.
         read_only: Whether the command only reads. In that case a missing store file is not created.
+        is_bulk: Whether to wait for a rate limit beyond the timeout, for as long as the work makes progress.
     """
 
     async def session(store: Store) -> Result:
@@ -75,7 +79,7 @@ def with_store(
             await store.close()
 
     with without_creating_file(options) if read_only else nullcontext(options) as effective_options:
-        return run(session(create_store(effective_options, retry=retry)))
+        return run(session(create_store(effective_options, retry=retry, is_bulk=is_bulk)))
 
 
 @contextmanager

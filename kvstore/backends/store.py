@@ -68,6 +68,10 @@ class CallOptions(Struct, frozen=True):
     """The key versions that the caller has seen so far, which guarantee read-your-writes and monotonic reads."""
     snapshot: Snapshot | None = None
     """The moment from which page() and count_page() read, instead of the current state."""
+    is_renewal: bool = False
+    """True if the call keeps a key alive, so a rate limit must not reject it. A put must repeat the key's value."""
+    waits_for_rate_limit: bool = True
+    """False if a call for a single key must fail at once when it exceeds a rate limit."""
 
 
 class ListOptions(Struct, frozen=True):

@@ -175,16 +175,17 @@ class AsyncRegistration:
 
         The key is read only after an unconfirmed write, so an access token that may only write is enough.
         """
-        if self._version is not None and await self._write_if(store, self._version, options):
+        renewal = replace(options, is_renewal=True)
+        if self._version is not None and await self._write_if(store, self._version, renewal):
             return
         if await self._write_if(store, None, options):
             return
         if not self._is_unconfirmed:
             self._version = None
             return
-        await self._find_own_version(store, options)
+        await self._find_own_version(store, renewal)
         if self._version is not None:
-            await self._write_if(store, self._version, options)
+            await self._write_if(store, self._version, renewal)
 
     async def _write_if(self, store: Store, version: str | None, options: CallOptions) -> bool:
         """Write the key if it has this version, or for None if it does not exist. Return True if it was written."""

@@ -61,6 +61,7 @@ def store_for_address(
     may_repeat: bool = False,
     retry: bool = True,
     follow_members: bool = False,
+    is_bulk: bool = False,
 ) -> Store:
     """Create the backend for an address, without connecting to it.
 
@@ -87,6 +88,7 @@ def store_for_address(
         may_repeat=may_repeat,
         retry=retry,
         follow_members=follow_members,
+        is_bulk=is_bulk,
     )
 
 

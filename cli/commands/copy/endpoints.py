@@ -69,7 +69,7 @@ class CopyLocation:
         """
         if self.is_local:
             return FileStore(self.address)
-        return store_for_address(self.address, self.credentials, routing=False, idempotent=False)
+        return store_for_address(self.address, self.credentials, routing=False, idempotent=False, is_bulk=True)
 
 
 def parse_location(role: str, text: str, credential_files: Mapping[str, str], *, must_exist: bool) -> CopyLocation:

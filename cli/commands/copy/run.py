@@ -13,7 +13,7 @@ import click
 
 from kvstore.api.addresses import HostPort, parse_endpoints
 from kvstore.api.connection_problems import CERTIFICATE, connection_problem
-from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.commands.copy.guarding import guarding_source
 from kvstore.cli.common import signals
@@ -136,7 +136,7 @@ class CopyJob:
                 )
             backup = merge(source, path, key)
         elif self.source.kind == "cluster":
-            async with Nodes(parse_endpoints(self.source.address, credentials.scheme), credentials) as nodes:
+            async with BulkNodes(parse_endpoints(self.source.address, credentials.scheme), credentials) as nodes:
                 backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix, key)
         else:
             report.print_line(SCOPE_NOTICE)

@@ -27,17 +27,22 @@ def to_call_options(options: CliOptions) -> CallOptions:
 
 
 def run_request(
-    options: CliOptions, request: Callable[[Store, CallOptions], Awaitable[Result]], change: str = ""
+    options: CliOptions,
+    request: Callable[[Store, CallOptions], Awaitable[Result]],
+    change: str = "",
+    *,
+    is_bulk: bool = False,
 ) -> Result:
     """Open the selected store, run a request against it, and return the request's result.
 
-    Each node is tried only once, unless a response is lost.
+    Each node is tried only once, unless a response is lost or the request exceeds a rate limit.
 
     Args:
         options: The options that select the store and configure the request.
         request: The function that sends the request.
         change: A description of the change, such as "the write of 'a'", for the message that is printed if the command
             is interrupted. It is empty for a read.
+        is_bulk: As for `with_store()`.
     """
     call_options = to_call_options(options)
 
@@ -46,7 +51,7 @@ def run_request(
 
     try:
         with no_response_as_unreachable():
-            return with_store(options, send, retry=False, read_only=not change)
+            return with_store(options, send, retry=False, read_only=not change, is_bulk=is_bulk)
     except KvstoreError as error:
         show_receipt(options, error.receipt)
         raise

@@ -130,7 +130,7 @@ def run_transfer(
     progress = ProgressDisplay(command_name)
     started_s = time.monotonic()
     # A put with an unknown outcome may be retried, because the retry writes the same value.
-    store = create_store(options, timeout_s=give_up_after, routing=routing, may_repeat=True)
+    store = create_store(options, timeout_s=give_up_after, routing=routing, may_repeat=True, is_bulk=True)
 
     async def session() -> Result:
         async with AsyncClient(store, consistency=consistency) as client:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -20,6 +21,8 @@ from kvstore import values
 from kvstore.api.addresses import parse_endpoints
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.paths import BATCH, HELD_LOCKS, LISTING, is_generated_key
+from kvstore.api.rate_limits import is_rate_limited
+from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.encoding import responses, sessions
 from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_idempotency_key
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
@@ -39,7 +42,7 @@ from kvstore.backends.store import (
     ReceivedPage,
 )
 from kvstore.cluster.model.locks.outcomes import BreakResult
-from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
+from kvstore.errors import BadRequest, KvstoreError, NotFound, OutcomeUnknown, Overloaded, ReadFailed, VersionMismatch
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.pool.known_members import KnownMembers
@@ -66,6 +69,7 @@ class HttpStore:
         retry: bool = True,
         follow_members: bool = False,
         known_members: KnownMembers | None = None,
+        is_bulk: bool = False,
     ) -> None:
         """Create a store for the nodes at these endpoints. No connection is made yet.
 
@@ -81,13 +85,15 @@ class HttpStore:
             retry: Whether to try a failed node again until the deadline, instead of trying each node once.
             follow_members: Whether to use the addresses that the members advertise, and follow membership changes.
             known_members: What a pickled store had learned about the members.
+            is_bulk: Whether the calls make up one transfer, which waits for a rate limit while it makes progress.
 
         Raises:
             ValueError: An endpoint is invalid, or a credentials file is unusable.
         """
         self._endpoints = parse_endpoints(endpoints, credentials.scheme)
         self._credentials = credentials
-        self._nodes = Nodes(self._endpoints, credentials, routing=routing, retry=retry, source=source)
+        nodes_class = BulkNodes if is_bulk else Nodes
+        self._nodes = nodes_class(self._endpoints, credentials, routing=routing, retry=retry, source=source)
         if follow_members:  # The background task must end if the application drops the client without closing it.
             finalize(self, self._nodes.follow_members(known_members).stop)
         self.works_between_calls = follow_members
@@ -155,7 +161,26 @@ class HttpStore:
 
     async def write(self, operation: values.Put | values.Delete, options: CallOptions) -> values.Written:
         """Put or delete one key."""
+        if options.is_renewal and isinstance(operation, values.Put):
+            return await self._renew_key(operation, options)
         return await self._send_write(operation, options, responses.written_of)
+
+    async def _renew_key(self, put: values.Put, options: CallOptions) -> values.Written:
+        """Write a key's value again. Once the token has met a rate limit, send a touch, which the limit lets pass.
+
+        Until then the request is a put, because the nodes of the oldest release have no touch.
+        """
+        as_put = replace(options, is_renewal=False)
+        if self._nodes.last_rate_limit is None:
+            try:
+                return await self.write(put, replace(as_put, waits_for_rate_limit=False))
+            except Overloaded as error:
+                if not is_rate_limited(error):
+                    raise
+        with suppress(NotFound):
+            touch = values.Touch(put.key, put.ttl, put.if_match, put.fence)
+            return await self._send_write(touch, options, responses.written_of)
+        return await self.write(put, as_put)
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Apply an atomic operation, such as an increment or an append, to one key."""

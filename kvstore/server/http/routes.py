@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.api import paths
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
-from kvstore.api.operations import ATOMIC, ATOMIC_PATHS, DELETE, GET, PUT, OperationSpec
+from kvstore.api.operations import ATOMIC, ATOMIC_PATHS, DELETE, GET, PUT, TOUCH, OperationSpec
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.authorization import Requirement, Scope, permissions_of
 from kvstore.server.http.admission.overload import NODE, VITAL
@@ -32,6 +32,7 @@ from kvstore.server.http.handlers.listing import count_keys, list_keys
 from kvstore.server.http.handlers.locks import Handler, with_metrics
 from kvstore.server.http.handlers.reference.document import MethodsByPath
 from kvstore.server.http.handlers.reference.handler import ReferenceHandlers
+from kvstore.server.http.handlers.renewals import renewable
 from kvstore.server.http.handlers.txn import look_up_txn, post_txn
 from kvstore.server.http.handlers.watch import WatchStreams
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
@@ -114,12 +115,13 @@ def _key_routes(service: HttpService) -> RouteGroup:
             spec.method: Route(serve, requires(spec), "write", parsers[spec.name], decode_key, replay=replay, **more)
         }
 
-    get = Route(kv.get, requires(GET), "read", parsers["read"], decode_key, serve_fast=kv.begin_get)
+    get = renewable(Route(kv.get, requires(GET), "read", parsers["read"], decode_key, serve_fast=kv.begin_get))
     routes: RouteGroup = {
         paths.KEYS: _get_and_head(get) | write(PUT, kv.put, serve_fast=kv.begin_put) | write(DELETE, kv.delete)
     }
     for spec in ATOMIC:
         routes[spec.path] = write(spec, partial(atomic_operations.serve, spec), check_headers=_accepts_json)
+    routes[TOUCH.path] = {TOUCH.method: renewable(routes[TOUCH.path][TOUCH.method])}
     routes[f"{paths.HISTORY}/"] = {
         **_get_and_head(Route(history.list_entries, READ_NAME, "page", parsers["history"], decode_key, _no_body)),
         "DELETE": Route(history.erase, ADMIN_NAME, "batch", parsers["erase"], decode_key, _no_body),

@@ -20,6 +20,7 @@ from typing import TypeVar
 
 from kvstore import errors
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.local_store import LocalStore
@@ -82,10 +83,19 @@ class StoreEndpoint:
         return self.store.copy_state(self.prefix, min(ATTEMPT_TIMEOUT_S, self.timeout_s))
 
     async def sample_keys(self) -> set[tuple[str, str]]:
-        """Return the first keys and their versions. There are no retries, so that a wrong address fails quickly."""
+        """Return the first keys and their versions.
+
+        Only a rate limit is retried, so that a wrong address fails quickly.
+        """
         after = None
         while True:  # A page can be empty if it begins with many deleted keys.
-            page = await self.store.page(self.prefix, after, SAMPLE_KEYS, CallOptions("strong"), with_values=False)
+            read = partial(self.store.page, self.prefix, after, SAMPLE_KEYS, CallOptions("strong"), with_values=False)
+            try:
+                page = await read()
+            except errors.Overloaded as error:
+                if not is_rate_limited(error):
+                    raise
+                page = await self.retry(read)
             if page.entries or (after := page.next) is None:
                 return {(entry.key, entry.version) for entry in page.entries}
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from kvstore.api import paths
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operations import NEVER, OperationSpec, spec_of
+from kvstore.api.rate_limits import RENEWAL
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions
@@ -38,9 +39,11 @@ def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False)
     path = spec.path + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
     query = query_of(options)
     headers = _condition_headers(step)
+    if options.is_renewal:
+        headers[RENEWAL] = "true"
     body = b""
     if isinstance(step, Get):
-        return Request(spec.method, path, query, headers)
+        return Request(spec.method, path, query, headers, waits_for_rate_limit=options.waits_for_rate_limit)
     for name, value in specific_fields(spec, step).items():
         query[name.replace("_", "-")] = str(value).lower()
     if spec.has_value:
@@ -51,7 +54,16 @@ def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False)
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
     ttl_s = ttl_seconds(step)
     return Request(
-        spec.method, path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed, may_have_id=True
+        spec.method,
+        path,
+        query,
+        headers,
+        body,
+        may_repeat,
+        ttl_s=ttl_s,
+        unknown_if=ConditionFailed,
+        may_have_id=True,
+        waits_for_rate_limit=options.waits_for_rate_limit,
     )
 
 

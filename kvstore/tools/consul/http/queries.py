@@ -18,7 +18,7 @@ from aiohttp import web
 from kvstore.tools.consul.http import parsing, responses
 from kvstore.tools.consul.http.watches import POLL_S, Scope, Watches
 from kvstore.tools.consul.store.quorum import Quorum
-from kvstore.tools.consul.store.write_queue import OUTAGE_ERRORS
+from kvstore.tools.consul.store.write_queue import OUTAGE_ERRORS, is_outage
 from kvstore.values import Consistency
 
 T = TypeVar("T")
@@ -137,8 +137,9 @@ class Queries:
     async def _read_strong(self, query: Query) -> Result:
         try:
             result = await query.read("strong")
-        except OUTAGE_ERRORS:
-            self._quorum.note_loss(query.scope.key)
+        except OUTAGE_ERRORS as error:
+            if is_outage(error):
+                self._quorum.note_loss(query.scope.key)
             raise
         self._quorum.note_contact()
         return result
@@ -151,7 +152,7 @@ class Queries:
         ):
             tasks: list[asyncio.Future[Any]] = [strong, loss]
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            if strong.done() and not isinstance(strong.exception(), OUTAGE_ERRORS):
+            if strong.done() and not is_outage(strong.exception()):
                 return strong.result()
             with _running(_read_weak(query)) as weak:
                 await asyncio.wait([strong, weak], return_when=asyncio.FIRST_COMPLETED)

@@ -8,6 +8,7 @@ from typing import Any
 import orjson
 from aiohttp import web
 
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.errors import BadRequest, KvstoreError, NotAllowed, OutcomeUnknown, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import KeyEntry
@@ -61,6 +62,8 @@ def error_response(error: GatewayError | KvstoreError) -> web.Response:
             status, text = 400, str(error)
         case OutcomeUnknown():
             status, text = 500, "Outcome unknown: kvstore did not confirm the write, which may still be applied."
+        case _ if is_rate_limited(error):
+            status, text = 500, str(error)
         case _:
             status, text = 500, f"kvstore is unavailable. {error}"
     return response(text.encode(errors="backslashreplace"), TEXT, status, headers)

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.consul.errors import GatewayError
@@ -144,8 +145,9 @@ class Gateway:
         except NotAllowed as error:
             if error.code != "forbidden":  # A node that reports a missing permission has a majority.
                 raise
-        except KvstoreError:
-            return responses.json_response(request, "")
+        except KvstoreError as error:
+            if self._quorum.is_lost or not is_rate_limited(error):
+                return responses.json_response(request, "")
         return responses.json_response(request, request.host)
 
     async def _peers(self, request: web.Request, _: str) -> web.Response:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from kvstore.api.rate_limits import is_rate_limited
 from kvstore.client.async_client import AsyncClient
+from kvstore.client.rate_limited import exists_without_waiting
 from kvstore.errors import KvstoreError
 from kvstore.tools.consul.store.state_keys import StateKeys
-from kvstore.tools.consul.store.write_queue import OUTAGE_ERRORS
+from kvstore.tools.consul.store.write_queue import OUTAGE_ERRORS, is_outage
 
 QUORUM_CHECK_S = 0.25
 """How long a majority has to respond. This allows a round trip between continents, and a weak read within 0.5 s."""
 CHECK_AFTER_S = 0.05
 """The pause before each check. Most reads finish sooner, and so need none."""
 RETRY_S = 0.2
+RATE_LIMITED_PAUSE_S = 2.0
+"""The pause after a check has met a rate limit. It leaves the token's next requests to the callers."""
 
 
 class Quorum:
@@ -47,10 +51,11 @@ class Quorum:
     async def wait_for_loss(self, key: str) -> None:
         """Return once no majority of a key's replicas responds in time. A node needs longer to notice hung peers."""
         with suppress(TimeoutError, *OUTAGE_ERRORS):
+            rejection = None
             while not self.is_lost:
-                await asyncio.sleep(CHECK_AFTER_S)
+                await asyncio.sleep(RATE_LIMITED_PAUSE_S if is_rate_limited(rejection) else CHECK_AFTER_S)
                 async with asyncio.timeout(QUORUM_CHECK_S):
-                    await self._check(key)
+                    rejection = await self._check(key)
         self.note_loss(key)
 
     async def follow(self) -> None:
@@ -63,12 +68,14 @@ class Quorum:
             else:
                 self._lost.clear()
 
-    async def _check(self, key: str) -> None:
-        """Send a strong read, and raise its error if that shows an outage."""
+    async def _check(self, key: str) -> KvstoreError | None:
+        """Send a strong read. Raise its error if that shows an outage, and return any other error."""
         try:
-            await self._client.exists(key or self._default_key)
-        except OUTAGE_ERRORS:
-            raise
-        except KvstoreError:
-            return  # A rejected request says nothing about the majority.
+            # A wait for a rate limit would look like a majority that does not respond.
+            await exists_without_waiting(self._client, key or self._default_key)
+        except KvstoreError as error:
+            if is_outage(error):
+                raise
+            return error  # A rejected request says nothing about the majority.
         self._last_contact = self._now()
+        return None

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 
+from kvstore.api.rate_limits import is_rate_limited, retry_after_s
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, NotAllowed, NotApplied, Unsupported
 from kvstore.tools.consul.errors import GatewayError
@@ -70,25 +71,29 @@ class Reader:
                     raise GatewayError(500, f"Timeout: sessions that hold keys below {prefix!r} kept ending. Retry.")
 
     async def delete_prefix(self, prefix: str) -> None:
-        """Delete the keys with a prefix, one batch at a time."""
+        """Delete the keys with a prefix, one batch at a time.
+
+        A batch can use up a rate limit for longer than the timeout, so the delete waits while it makes progress.
+        """
         self._keys.refuse_reserved(prefix)
-        has_deleted = False
-        try:
-            async for batch in self._batches(prefix):
-                await self._release_ended(batch)  # This starts the lock-delays that are due.
-                results = await self._client.batch([Delete(entry.key) for entry in batch])
-                has_deleted |= any(not isinstance(result, NotApplied) for result in results)
-                for result in results:
-                    if isinstance(result, KvstoreError):
-                        raise result
-        except (GatewayError, KvstoreError) as error:
-            if not has_deleted:
-                raise
-            # The error's own text would say that nothing was written.
-            reason = error.code if isinstance(error, KvstoreError) else "timeout"
-            status = 403 if isinstance(error, NotAllowed) else 500
-            message = f"Partial delete: some keys below {prefix!r} may be gone, and others may remain ({reason})."
-            raise GatewayError(status, message) from error
+        deleted = deleted_before_wait = 0
+        while True:
+            try:
+                async for batch in self._batches(prefix):
+                    await self._release_ended(batch)  # This starts the lock-delays that are due.
+                    results = await self._client.batch([Delete(entry.key) for entry in batch])
+                    deleted += sum(not isinstance(result, NotApplied) for result in results)
+                    for result in results:
+                        if isinstance(result, KvstoreError):
+                            raise result
+                return
+            except (GatewayError, KvstoreError) as error:
+                if not deleted:
+                    raise
+                if isinstance(error, GatewayError) or not is_rate_limited(error) or deleted == deleted_before_wait:
+                    raise _partial_delete_error(prefix, error) from error
+                deleted_before_wait = deleted
+                await asyncio.sleep(retry_after_s(error))
 
     @asynccontextmanager
     async def _listing_slot(self, consistency: Consistency) -> AsyncIterator[None]:
@@ -147,3 +152,10 @@ class Reader:
         ended = await self._sessions.ended(entry.session for entry in held)
         await self._writer.release_ended([entry.key for entry in held if entry.session in ended])
         return bool(ended)
+
+
+def _partial_delete_error(prefix: str, error: GatewayError | KvstoreError) -> GatewayError:
+    """Return the error for a prefix delete that has stopped. The text of `error` would say that nothing was written."""
+    reason = error.code if isinstance(error, KvstoreError) else "timeout"
+    message = f"Partial delete: some keys below {prefix!r} may be gone, and others may remain ({reason})."
+    return GatewayError(403 if isinstance(error, NotAllowed) else 500, message)

@@ -12,6 +12,7 @@ from contextlib import suppress
 import msgspec
 
 from kvstore.client.async_client import AsyncClient
+from kvstore.client.rate_limited import get_for_renewal, put_as_renewal, touch_as_renewal
 from kvstore.errors import ConditionFailed, Unsupported
 from kvstore.tools.consul.store.state_keys import StateKeys
 from kvstore.values import Compare, Consistency, Delete, Entry, Put, Value
@@ -84,11 +85,12 @@ class Sessions:
 
     async def renew(self, session_id: str) -> Session | None:
         """Restart the TTL of a session and return the session, or return None if it has ended."""
-        session = await self.get(session_id)
+        key = self._keys.session(session_id)
+        session = decode_session(await get_for_renewal(self._client, key))
         if session is None or not session.ttl_s:
             return session
         await self._extend_delay(session, self._lifetime_s(session))
-        return session if await self._client.touch(self._keys.session(session_id), self._lifetime_s(session)) else None
+        return session if await touch_as_renewal(self._client, key, self._lifetime_s(session)) else None
 
     async def destroy(self, session_id: str) -> None:
         """End a session and start its lock-delay. The caller should then release the session's keys."""
@@ -139,4 +141,4 @@ class Sessions:
     async def _extend_delay(self, session: Session, lifetime_s: float) -> None:
         """Write the delay key. This comes before the session's own write, so that a crash never loses the delay."""
         if delay_s := session.lock_delay_s:
-            await self._client.put(self._keys.session_delay(session.id), str(delay_s), ttl=lifetime_s + delay_s)
+            await put_as_renewal(self._client, self._keys.session_delay(session.id), str(delay_s), lifetime_s + delay_s)
