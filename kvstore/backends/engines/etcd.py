@@ -33,6 +33,7 @@ from kvstore.backends.engines.etcd_gateway import (
     response_revision,
 )
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.race import Race
 from kvstore.backends.tls_errors import NO_TLS
 from kvstore.storage.unpatched import monotonic
@@ -254,7 +255,7 @@ class Etcd:
     async def _next_chunk(self, member: str, response: aiohttp.ClientResponse) -> bytes | None:
         """Return the next bytes of a stream, b"" at its end, or None if the member is alive but has sent nothing."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(WATCH_IDLE_S):
+            async with timers.timeout(WATCH_IDLE_S):
                 return await response.content.readany()
         await self._require_alive(member)
         return None
@@ -398,15 +399,17 @@ class Etcd:
         """Wait for `work` while the member responds to probes. Raise TimeoutError if the member stops responding."""
         task = asyncio.ensure_future(work)
         try:
-            while not (await asyncio.wait([task], timeout=WATCH_IDLE_S))[0]:
+            while True:
+                await timers.wait([task], WATCH_IDLE_S)
+                if task.done():
+                    return task.result()
                 await self._require_alive(member)
-            return task.result()
         finally:
             if not task.cancel() and not task.cancelled():
                 task.exception()  # Retrieve the exception, so that asyncio does not log it after a timeout.
 
     async def _require_alive(self, member: str) -> None:
-        async with asyncio.timeout(
+        async with timers.timeout(
             WATCH_IDLE_S + min(4 * self._probe_s, PROBE_TIMEOUT_S)
         ):  # The member may be far away.
             if await self._probe(member):

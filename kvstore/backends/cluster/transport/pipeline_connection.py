@@ -98,6 +98,8 @@ class PipelineExchange:
         """Stop waiting for the result. A call that is still queued is not sent, and a connection that no call needs is
         closed.
         """
+        if self.result.get_loop().is_closed():  # The garbage collector is closing a call that never ended.
+            return
         self.result.cancel()
         if self.connection is not None:
             self.connection.close_if_abandoned()
