@@ -22,7 +22,7 @@ from kvstore.backends.cluster.pool.request_ids import RequestIds
 from kvstore.backends.cluster.transport.blocking import BlockingTransport
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.cluster.transport.node_endpoints import url_of
+from kvstore.backends.cluster.transport.node_endpoints import address_of, url_of
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import Credentials
@@ -67,7 +67,7 @@ class NodePool:
         self.endpoints = self._configured
         """The URLs that receive requests. They change only if the client follows the cluster's members."""
         self.node_endpoints = self.endpoints
-        """The same, but with an endpoint for each address of a host name (see transport/node_endpoints.py)."""
+        """The endpoints in use, with one for each address of a host name (see transport/node_endpoints.py)."""
         self.addresses = self.connections.addresses
         self.addresses.on_change = self._update_node_endpoints
         self._open_loop: asyncio.AbstractEventLoop | None = None
@@ -268,6 +268,12 @@ class NodePool:
             self._preferred = next((other for other in self._endpoints_from(endpoint) if other != endpoint), endpoint)
         if self.follower is not None:
             self.follower.note_failure(endpoint)
+
+    @property
+    def may_be_one_node(self) -> bool:
+        """True if the endpoints are the IPv4 and the IPv6 address of one name, which often lead to the same node."""
+        families = {address_of(endpoint).startswith("[") for endpoint in self.node_endpoints}
+        return len(self.endpoints) == 1 and len(families) == len(self.node_endpoints)
 
     def may_be_draining(self, endpoint: str) -> bool:
         """Return True if the node may have closed its port for a shutdown, and still be finishing its requests.

@@ -51,12 +51,9 @@ class Delivery:
         )
 
     def _must_wait(self) -> bool:
-        """Return True if only this node can report the write's outcome, and giving up on the node may be premature.
-
-        It may be shutting down. Or it may be the only node, because all addresses of one name can belong to it.
-        """
+        """Return True if only this node can report the write's outcome, and it may be stopping or the only node."""
         can_retry = self._policy.key is not None or self._request.may_repeat
-        return not can_retry and (self._pool.may_be_draining(self._endpoint) or len(self._pool.endpoints) == 1)
+        return not can_retry and (self._pool.may_be_draining(self._endpoint) or self._pool.may_be_one_node)
 
     async def _send(self, call: Call, exchange: Exchange | None, deadline_s: float) -> NodeResponse:
         if exchange is not None and (response := await self._result_of(exchange, deadline_s)) is not None:
