@@ -106,6 +106,8 @@ class DirectReader:
             rows = self._read_unlocked(key)
             if rows is None:
                 rows = self._read_locked(key, identity)
+            if self._is_closed:  # close() could not wait for this read.
+                self._disconnect()
             return decode_entry_row(rows[0]) if rows else None
         except (sqlite3.Error, StorageError, OSError) as error:
             raise_if_interruption(error)
@@ -151,7 +153,7 @@ class DirectReader:
         if self._is_closed or stamp[:2] != identity:
             self._disconnect()
             raise DirectReadDeclined
-        if (locked := self._locked) is None:  # A signal handler that closes the file resets the attribute.
+        if (locked := self._locked) is None:
             locked = self._locked = self._connect(
                 "mode=ro"
             )  # read-only, so that it never has to roll a hot journal back

@@ -110,7 +110,7 @@ class SharedFile:
     def close(self, *, may_wait: bool = True) -> None:
         """Wait for the current transaction, then close the file permanently. Safe to call twice.
 
-        Without `may_wait`, a connection that another thread is using stays open until the next close().
+        Without `may_wait`, or if the caller has interrupted it, that transaction closes the connection when it ends.
         """
         self._reset_after_fork()
         self._is_closed = True
@@ -158,6 +158,8 @@ class SharedFile:
                 if isinstance(error, sqlite3.Error):
                     raise self._handle_sqlite_error(error, connection) from error
                 raise
+            if self._is_closed:
+                self._disconnect()
             return result
         finally:
             try:  # noqa: SIM105 - a signal handler could run inside suppress(), before the release

@@ -41,6 +41,7 @@ from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
+from kvstore.backends.scheduling import timers
 from kvstore.backends.store import PLAIN_LISTING, TEMPORARY_ERRORS, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
@@ -295,7 +296,7 @@ class EngineStore(LocalStore):
         """Make this client's calls on the same keys run one at a time, so that their commits do not conflict."""
         async with AsyncExitStack() as stack:
             try:
-                async with asyncio.timeout(call.remaining_s):
+                async with timers.timeout(call.remaining_s):
                     for key in sorted(keys):
                         await stack.enter_async_context(self._key_locks.setdefault(key, asyncio.Lock()))
             except TimeoutError:

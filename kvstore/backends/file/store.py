@@ -40,6 +40,7 @@ from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.scheduling import waits
+from kvstore.backends.scheduling.threads import may_wait_for_threads
 from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
@@ -121,8 +122,8 @@ class FileStore(LocalStore):
         await self._runner.close()
 
     def close_blocking(self) -> None:
-        """Close the file after the running transaction has finished."""
-        self._file.close()
+        """Close the file after the running transaction has finished, and wait for that if it is safe."""
+        self._file.close(may_wait=may_wait_for_threads())
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
