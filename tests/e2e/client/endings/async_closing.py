@@ -1,0 +1,220 @@
+"""Opens every asynchronous object that can be closed, and closes them all in the given situation."""
+
+import asyncio
+import atexit
+import gc
+import os
+import sys
+import threading
+from contextlib import aclosing
+
+from closables import ADDRESS, LONG_TTL, PREFIX, SITUATION, connect, leases, wait_until_released
+
+import kvstore
+from kvstore.integrations.limits import AsyncKvstoreStorage
+
+client = kvstore.connect_async(ADDRESS, timeout=60)
+
+
+class Everything:
+    """All objects, for closing them with explicit calls."""
+
+    async def open(self):
+        self.storage = AsyncKvstoreStorage(f"async+kvstore+{ADDRESS}", timeout=60)
+        await self.storage.incr(PREFIX, 60)
+        self.lock = client.lock(f"{PREFIX}lock", ttl=LONG_TTL)
+        await self.lock.acquire()
+        self.election = client.election(f"{PREFIX}election", ttl=LONG_TTL)
+        await self.election.campaign()
+        self.registration = client.register(f"{PREFIX}registered", "v", ttl=LONG_TTL)
+        await self.registration.start()
+        self.idle_watch = await client.watch(f"{PREFIX}nothing")
+        self.unread_watch = await client.watch(PREFIX, initial=True)
+        await client.session().put(f"{PREFIX}session", "v")
+        self.listing = client.list(PREFIX)
+        await anext(self.listing)
+        return self
+
+    async def close(self):
+        await self.lock.release()
+        await self.election.resign()
+        await self.listing.aclose()
+        for closable in (self.registration, self.idle_watch, self.unread_watch, self.storage):
+            await closable.close()
+        assert not any([self.lock.is_held, self.election.is_leader, self.registration.is_registered])
+
+    async def close_with_client(self):
+        await self.close()
+        await client.close()
+
+
+async def in_generator():
+    async with (
+        kvstore.connect_async(ADDRESS, timeout=60) as own,
+        own.lock(f"{PREFIX}own", ttl=LONG_TTL),
+        own.watch(PREFIX),
+        client.lock(f"{PREFIX}lock", ttl=LONG_TTL),
+        client.election(f"{PREFIX}election", ttl=LONG_TTL),
+        client.register(f"{PREFIX}registered", "v", ttl=LONG_TTL),
+        client.watch(f"{PREFIX}nothing"),
+        client.watch(PREFIX, initial=True) as watch,
+        aclosing(client.list(PREFIX)) as listing,
+    ):
+        await anext(listing)
+        await anext(watch)
+        await client.put(f"{PREFIX}unread", "v")
+        await asyncio.sleep(0.1)  # It makes no difference to the result whether the watches have read ahead.
+        yield
+
+
+async def in_coroutine(opened):
+    async with (
+        kvstore.connect_async(ADDRESS, timeout=60) as own,
+        own.lock(f"{PREFIX}own", ttl=LONG_TTL),
+        own.watch(PREFIX),
+        client.lock(f"{PREFIX}lock", ttl=LONG_TTL),
+        client.election(f"{PREFIX}election", ttl=LONG_TTL),
+        client.register(f"{PREFIX}registered", "v", ttl=LONG_TTL),
+        client.watch(f"{PREFIX}nothing"),
+        client.watch(PREFIX, initial=True),
+    ):
+        opened.set()
+        await asyncio.Future()
+
+
+async def start_coroutine():
+    opened = asyncio.Event()
+    task = asyncio.create_task(in_coroutine(opened))
+    task._log_destroy_pending = False  # That message would be about the application's own task.
+    await opened.wait()
+    return task
+
+
+def generator_at_end_of_run():
+    kept = in_generator()
+
+    async def main():
+        await anext(kept)
+
+    asyncio.run(main())
+
+
+def task_at_end_of_run():
+    asyncio.run(start_coroutine())
+
+
+def unclosed_at_end_of_run():
+    globals()["kept"] = asyncio.run(Everything().open())
+
+
+def collected_generator():
+    async def main():
+        cycle = [in_generator()]
+        cycle.append(cycle)
+        await anext(cycle[0])
+        del cycle
+        await asyncio.to_thread(gc.collect)
+        await asyncio.to_thread(wait_until_released)
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, client.close(), return_exceptions=True)
+
+    asyncio.run(main())
+
+
+def closed_coroutine():
+    async def main():
+        globals()["task"] = task = await start_coroutine()
+        task.get_coro().close()
+        await asyncio.to_thread(wait_until_released)
+        await client.close()
+
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(main())
+    loop.close()
+
+
+def coroutine_of_closed_loop():
+    loop = asyncio.new_event_loop()
+    task = loop.run_until_complete(start_coroutine())
+    loop.close()
+    task.get_coro().close()
+    del task
+    gc.collect()
+
+
+def coroutine_at_finalization():
+    globals()["loop"] = loop = asyncio.new_event_loop()
+    globals()["task"] = loop.run_until_complete(start_coroutine())
+    loop.close()
+
+
+def other_thread():
+    async def main():
+        everything = await Everything().open()
+        thread = threading.Thread(target=asyncio.run, args=(everything.close(),), daemon=True)
+        thread.start()
+        thread.join()  # The client's loop is blocked meanwhile.
+        await asyncio.to_thread(wait_until_released)
+        await asyncio.to_thread(asyncio.run, client.close())
+        await client.close()
+
+    asyncio.run(main())
+
+
+def next_run():
+    asyncio.run(asyncio.run(Everything().open()).close_with_client())
+
+
+def closed_loop():
+    loop = asyncio.new_event_loop()
+    everything = loop.run_until_complete(Everything().open())
+    loop.close()
+    asyncio.run(everything.close_with_client())
+    del everything
+    gc.collect()
+
+
+def closed_client():
+    async def main():
+        everything = await Everything().open()
+        await client.close()
+        await everything.close()
+
+    asyncio.run(main())
+
+
+def exit_handler():
+    loop = asyncio.new_event_loop()
+    everything = loop.run_until_complete(Everything().open())
+    atexit.register(loop.close)
+    atexit.register(loop.run_until_complete, everything.close_with_client())
+
+
+def destructor_at_finalization():
+    class Owner:
+        def __init__(self):
+            self.loop = asyncio.new_event_loop()
+            self.everything = self.loop.run_until_complete(Everything().open())
+
+        def __del__(self):
+            self.loop.run_until_complete(self.everything.close_with_client())
+            self.loop.close()
+
+    globals()["owner"] = Owner()
+
+
+def forked_child():
+    loop = asyncio.new_event_loop()
+    everything = loop.run_until_complete(Everything().open())
+    if (child := os.fork()) == 0:
+        asyncio.run(everything.close_with_client())
+        sys.stderr.flush()
+        os._exit(0)  # Closing the parent's event loop would disturb the parent.
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+    with connect() as observer:
+        assert leases(observer) == ["election", "lock", "registered"]
+    loop.run_until_complete(everything.close_with_client())
+    loop.close()
+
+
+globals()[SITUATION]()
+print("done")
