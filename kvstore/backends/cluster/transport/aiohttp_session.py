@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from io import BytesIO
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -216,6 +216,10 @@ class _Connector(aiohttp.TCPConnector):
             if is_new:
                 raise await _early_close_error(connection)
             connection.close()
+
+    def _release(self, *arguments: Any, **options: Any) -> None:
+        if not self._loop.is_closed():  # Otherwise the garbage collector is closing a request that never ended.
+            super()._release(*arguments, **options)
 
     def _new_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
         sock = new_keepalive_socket(address)
