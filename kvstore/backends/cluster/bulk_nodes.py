@@ -9,6 +9,7 @@ from functools import cached_property
 from kvstore.api.rate_limits import is_rate_limited, retry_after_s
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.scheduling import timers
 from kvstore.errors import Overloaded
 
 log = logging.getLogger("kvstore.client")
@@ -43,7 +44,7 @@ class BulkNodes(Nodes):
                     raise
                 successes_seen = self._successes
                 log.info("waiting %.1f s for the rate limit of the access token", retry_after_s(error))
-                await asyncio.sleep(retry_at_s - self.now_s())
+                await timers.sleep(retry_at_s - self.now_s())
 
     async def _send_and_count(self, request: Request, timeout_s: float) -> NodeResponse:
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -59,7 +59,7 @@ class HttpLocks:
         An outage does not end the wait, unless this client has never reached a node. In that case the address is
         probably wrong, and the caller gets the error after `timeout_s`.
         """
-        now_s = asyncio.get_running_loop().time
+        now_s = timers.clock_of(asyncio.get_running_loop())
         fields: dict[str, Any] = {"owner": owner, "ttl": duration_text(ttl_s)}
         if permits != 1:
             fields["permits"] = permits

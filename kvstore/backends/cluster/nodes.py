@@ -17,7 +17,7 @@ from kvstore.backends.cluster.retries.attempts import RELEASE_TIMEOUT_S, Request
 from kvstore.backends.cluster.retries.retry_policy import rejects_idempotency_key
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
-from kvstore.backends.scheduling import waits
+from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, Overloaded, ReadTimedOut
 
 __all__ = ["GET_JSON_TIMEOUT_S", "RELEASE_TIMEOUT_S", "AlreadyApplied", "Nodes", "Request", "rejects_idempotency_key"]
@@ -110,7 +110,7 @@ class Nodes(NodePool):
             return await attempts.run()
         try:
             if self._concurrency_limit.locked():
-                async with asyncio.timeout_at(attempts.deadline_s):
+                async with timers.timeout_at(attempts.deadline_s):
                     await self._concurrency_limit.acquire()
             else:
                 await self._concurrency_limit.acquire()

@@ -22,6 +22,7 @@ from kvstore.backends.cluster.retries.retry_policy import BACKOFF
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
 from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.race import Race
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
 
@@ -78,7 +79,7 @@ class _StreamOpener:
     def __init__(self, nodes: Nodes, target: str, timeout_s: float) -> None:
         self._nodes = nodes
         self._target = target
-        self._now_s = asyncio.get_running_loop().time
+        self._now_s = timers.clock_of(asyncio.get_running_loop())
         self._deadline_s = self._now_s() + timeout_s
         self._next_node_s = min(NEXT_NODE_S, timeout_s / 4)
         self._has_begun = False
@@ -140,7 +141,7 @@ class _StreamOpener:
             detail = f"Cannot connect to any node ({tried}). The watch was not started."
             unreachable = NoNodeReachable(detail, **combined_problem_fields(errors.values()))
             raise _rate_limit_among(errors) or next(node_errors, unreachable)
-        await asyncio.sleep(pause_s)
+        await timers.sleep(pause_s)
 
     def note_batch(self) -> None:
         self._has_begun = True

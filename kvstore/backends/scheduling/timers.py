@@ -69,6 +69,11 @@ def timeout(seconds: float | None) -> AbstractAsyncContextManager[object]:
     return asyncio.timeout(seconds)
 
 
+def timeout_at(deadline_s: float) -> AbstractAsyncContextManager[object]:
+    """Return a timeout that ends at a time of clock_of()."""
+    return timeout(deadline_s - clock_of(asyncio.get_running_loop())())
+
+
 def _uses_standard_clock(loop: asyncio.AbstractEventLoop) -> bool:
     return getattr(loop.time, "__func__", None) is asyncio.BaseEventLoop.time
 

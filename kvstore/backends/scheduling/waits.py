@@ -8,6 +8,7 @@ import threading
 from collections.abc import Collection, Coroutine, Iterable
 from typing import Any, Protocol, TypeVar, cast
 
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
 from kvstore.storage.unpatched import monotonic
 
@@ -42,7 +43,7 @@ def caller() -> object:
 
 def now_s() -> float:
     """Return the monotonic time by which sleep() and wait() measure their seconds."""
-    return monotonic() if is_blocking() else asyncio.get_running_loop().time()
+    return monotonic() if is_blocking() else timers.clock_of(asyncio.get_running_loop())()
 
 
 def start(work: Coroutine[Any, Any, T], *, outlives_call: bool = False) -> Task[T]:
@@ -65,7 +66,7 @@ def new_signal() -> Signal:
 
 async def sleep(seconds: float) -> None:
     """Pause the running task. With 0 seconds, only let other tasks or greenlets run."""
-    await (suspend(monotonic() + seconds) if is_blocking() else asyncio.sleep(seconds))
+    await (suspend(monotonic() + seconds) if is_blocking() else timers.sleep(seconds))
 
 
 async def wait(tasks: Collection[Task[Any]], timeout_s: float = math.inf) -> None:
@@ -74,7 +75,7 @@ async def wait(tasks: Collection[Task[Any]], timeout_s: float = math.inf) -> Non
         await suspend(monotonic() + timeout_s, awaited=cast("Collection[BlockingTask]", tasks))
     else:
         futures = cast("Collection[asyncio.Future[Any]]", tasks)
-        await asyncio.wait(futures, timeout=None if timeout_s == math.inf else timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        await timers.wait(futures, timeout_s)
 
 
 async def stop(tasks: Collection[Task[Any]]) -> None:

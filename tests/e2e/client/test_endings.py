@@ -71,8 +71,6 @@ MOCKED_TIME = tuple(
     for mode_and_moment in ("frozen-import", "ticking-connect", "moving-use")
 )
 ONLY_ON = {
-    "freezegun-moving-use-async": ("file", "etcd"),
-    "freezegun-moving-use-real_asyncio": ("file", "etcd"),
     "file_thread": ("file",),
     "file_transaction": ("file",),
     "blocking_call": ("file", "nodes"),

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from kvstore.backends.scheduling import waits
+from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, NoNodeReachable
 from kvstore.storage.unpatched import monotonic
 
@@ -98,7 +98,7 @@ class LivenessProbe:
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Use this event loop's clock, and forget the probes of an earlier loop."""
-        self._now_s = loop.time
+        self._now_s = timers.clock_of(loop)
         self._running = set()
         self._latest = {}
         self._is_closed = False

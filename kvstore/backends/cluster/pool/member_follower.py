@@ -15,7 +15,7 @@ import asyncio
 import contextvars
 import logging
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Protocol
 
@@ -26,6 +26,7 @@ from kvstore.backends.cluster.pool.known_members import KnownMembers, Report
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, LivenessProbe
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.node_endpoints import url_of
+from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.race import first_result_of
 from kvstore.errors import NoNodeReachable
 
@@ -49,6 +50,7 @@ class Pool(Protocol):
     connections: Connections
     liveness: LivenessProbe
     loop: asyncio.AbstractEventLoop
+    now_s: Callable[[], float]
 
     def endpoint_at(self, address: str) -> str:
         """Return the URL for a HOST:PORT that a node advertised."""
@@ -101,7 +103,7 @@ class MemberFollower:
 
     def is_verified(self, endpoint: str) -> bool:
         """Return True if a request may be sent to this endpoint without a probe."""
-        return not self.known.cluster_id or self._pool.loop.time() < self._verified_until_s.get(endpoint, -math.inf)
+        return not self.known.cluster_id or self._pool.now_s() < self._verified_until_s.get(endpoint, -math.inf)
 
     async def verify(self, endpoint: str, timeout_s: float) -> None:
         """Raise NoNodeReachable unless a request may be sent to this endpoint. Probe the node if necessary."""
@@ -121,7 +123,7 @@ class MemberFollower:
         identity = Identity.from_headers(headers)
         self._identities[endpoint] = identity
         if self._identity_problem(endpoint) is None:
-            self._verified_until_s[endpoint] = self._pool.loop.time() + IDENTITY_VALID_S
+            self._verified_until_s[endpoint] = self._pool.now_s() + IDENTITY_VALID_S
         if identity and identity.cluster_id == self.known.cluster_id and identity.epoch > self.known.epoch:
             self._schedule_refresh(endpoint)
 
@@ -165,15 +167,15 @@ class MemberFollower:
                 pause_s = REFRESH_INTERVAL_S_MIN
             else:
                 pause_s = min(2 * pause_s, REFRESH_INTERVAL_S_MAX if reached else POLL_INTERVAL_S)
-            await asyncio.sleep(REFRESH_INTERVAL_S_MIN)
+            await timers.sleep(REFRESH_INTERVAL_S_MIN)
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s - REFRESH_INTERVAL_S_MIN):
+                async with timers.timeout(pause_s - REFRESH_INTERVAL_S_MIN):
                     await self._poll_until_refresh_is_needed()
 
     async def _poll_until_refresh_is_needed(self) -> None:
         while not self._refresh_needed.is_set() and not self._is_stopped:
             try:
-                async with asyncio.timeout(POLL_INTERVAL_S):
+                async with timers.timeout(POLL_INTERVAL_S):
                     await self._refresh_needed.wait()
             except TimeoutError:
                 await self._poll(self._pool.random_endpoint())

@@ -26,6 +26,7 @@ from kvstore.backends.cluster.transport.node_endpoints import address_of, url_of
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import Credentials
+from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
 from kvstore.storage.unpatched import monotonic
 
@@ -138,7 +139,7 @@ class NodePool:
         """
         self.reset_if_forked()
         self.loop = self._open_loop = asyncio.get_running_loop()
-        self.now_s = self.loop.time
+        self.now_s = timers.clock_of(self.loop)
         self.liveness.open(self.loop)
         self.pipeline = Pipeline(self.addresses, self.connections.credentials, self.ids.note_time, self._open_ports)
         self.connections.open(self.pipeline)

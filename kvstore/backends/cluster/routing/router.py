@@ -30,7 +30,7 @@ from kvstore.backends.cluster.routing.nearest import NearestEndpoints
 from kvstore.backends.cluster.routing.round_trips import RoundTrips
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview
-from kvstore.backends.scheduling import waits
+from kvstore.backends.scheduling import timers, waits
 from kvstore.storage.unpatched import monotonic
 
 T = TypeVar("T")
@@ -111,7 +111,7 @@ class Router:
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Refresh the routing table on this event loop from now on."""
         self._loop = loop
-        self._now_s = loop.time
+        self._now_s = timers.clock_of(loop)
         self._refresh_task = None
         self._is_closed = False
 

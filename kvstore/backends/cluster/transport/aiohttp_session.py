@@ -38,6 +38,7 @@ from kvstore.backends.cluster.transport.sockets import (
     new_keepalive_socket,
 )
 from kvstore.backends.credentials import Credentials
+from kvstore.backends.scheduling import timers
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
 
@@ -150,7 +151,7 @@ async def _tls_alert_of(request: ClientRequest) -> str | None:
     """
     if (closed := _close_futures.get(request)) is None:
         return None
-    await asyncio.wait([closed], timeout=TLS_ALERT_WAIT_S)
+    await timers.wait([closed], TLS_ALERT_WAIT_S)
     return certificate_failure(closed.exception()) if closed.done() and not closed.cancelled() else None
 
 
@@ -231,7 +232,7 @@ async def _early_close_error(connection: Connection) -> NoNodeReachable:
     """Return the error for a new connection that the server has closed. A TLS alert may give the reason."""
     assert connection.protocol is not None
     try:
-        async with asyncio.timeout(TLS_ALERT_WAIT_S):
+        async with timers.timeout(TLS_ALERT_WAIT_S):
             await connection.protocol.read()
     except (aiohttp.ClientError, aiohttp.EofStream, OSError) as error:
         if reason := certificate_failure(error):

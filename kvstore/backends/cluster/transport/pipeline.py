@@ -26,6 +26,7 @@ from kvstore.backends.cluster.transport.sockets import (
     new_keepalive_socket,
 )
 from kvstore.backends.credentials import Credentials
+from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NoNodeReachable
 
 SHARED_CALLS_MAX = 32
@@ -47,6 +48,7 @@ class Pipeline(SmallClient[PipelineConnection]):
     ) -> None:
         super().__init__(addresses, credentials, on_response, open_ports)
         self.loop = asyncio.get_running_loop()
+        self.now_s = timers.clock_of(self.loop)
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         """All connections read into this buffer, and copy their bytes out at once."""
         self._queued: defaultdict[str, list[PipelineExchange]] = defaultdict(list)
@@ -56,7 +58,7 @@ class Pipeline(SmallClient[PipelineConnection]):
         self.sharing_endpoints: set[str] = set()
         """The endpoints that have served a shared request."""
         self._unshared_until_s: dict[str, float] = {}
-        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._sweep_timer: timers.Timer | None = None
         self._is_sweep_soon = False
         self._was_shared = False
         """Whether the last HTTP request combined several calls. If so, the next call waits briefly to be combined too.
@@ -106,10 +108,10 @@ class Pipeline(SmallClient[PipelineConnection]):
 
     def stop_sharing(self, endpoint: str) -> None:
         """Send each call to this endpoint as its own HTTP request for the next UNSHARED_S seconds."""
-        self._unshared_until_s[endpoint] = self.loop.time() + UNSHARED_S
+        self._unshared_until_s[endpoint] = self.now_s() + UNSHARED_S
 
     def _may_share(self, endpoint: str, call: Call) -> bool:
-        if endpoint in self._unshared_until_s and self.loop.time() < self._unshared_until_s[endpoint]:
+        if endpoint in self._unshared_until_s and self.now_s() < self._unshared_until_s[endpoint]:
             return False
         is_plain = call.headers.keys() <= shared_calls.HEADERS and len(call.body) <= shared_calls.CALL_BODY_BYTES_MAX
         return is_plain and shared_calls.may_share(call.method, call.target)
@@ -200,12 +202,12 @@ class Pipeline(SmallClient[PipelineConnection]):
     def _sweep_in(self, delay_s: float) -> None:
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        self._sweep_timer = self.loop.call_later(delay_s, self._sweep)
+        self._sweep_timer = timers.call_later(delay_s, self._sweep)
         self._is_sweep_soon = delay_s <= SLOW_S
 
     def _sweep(self) -> None:
         """Wake the callers of slow requests, and close connections that have been idle for too long."""
-        now_s = self.loop.time()
+        now_s = self.now_s()
         self._is_sweep_soon = False
         unwatched = [connection for connection in self._busy if not connection.is_slow]
         for connection in unwatched:

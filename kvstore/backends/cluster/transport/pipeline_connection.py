@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Protocol, cast
 from urllib.parse import urlsplit
@@ -31,6 +31,7 @@ from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers, response_of
 from kvstore.backends.cluster.transport.small_client import OnResponse
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, is_unusable
+from kvstore.backends.scheduling import timers
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
 from kvstore.storage.unpatched import monotonic
@@ -44,6 +45,7 @@ class ConnectionOwner(Protocol):
     """The part of a Pipeline that its connections use."""
 
     loop: asyncio.AbstractEventLoop
+    now_s: Callable[[], float]
     read_buffer: memoryview
     on_response: OnResponse
     open_ports: OpenPorts
@@ -76,7 +78,7 @@ class PipelineExchange:
     async def wait(self, deadline_s: float) -> ExchangeResult:
         """Return the result, or Pending.SLOW at the deadline."""
         try:
-            async with asyncio.timeout_at(deadline_s):
+            async with timers.timeout_at(deadline_s):
                 while (result := await self.result) is Pending.SLOW:
                     pass
         except TimeoutError:
@@ -134,14 +136,14 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self.is_accepted = False
         """Whether the node is certain to respond on this connection even if it shuts down. See open_ports.py."""
         self._sent_s = 0.0
-        self.last_used_s = pipeline.loop.time()
+        self.last_used_s = pipeline.now_s()
         self.is_slow = False
 
     def is_usable(self) -> bool:
         """Return False if the connection has been idle too long or the server has closed it, even if asyncio has not
         noticed.
         """
-        is_fresh = self._pipeline.loop.time() - self.last_used_s < IDLE_TIMEOUT_S and not self._transport.is_closing()
+        is_fresh = self._pipeline.now_s() - self.last_used_s < IDLE_TIMEOUT_S and not self._transport.is_closing()
         return is_fresh and not is_unusable(self._fd, self._is_new)
 
     async def early_close_error(self) -> NoNodeReachable:
@@ -149,7 +151,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         is one.
         """
         try:
-            await asyncio.wait([self._tls_failure], timeout=TLS_ALERT_WAIT_S)
+            await timers.wait([self._tls_failure], TLS_ALERT_WAIT_S)
         finally:
             self.close(CLOSED_BEFORE_REQUEST)
         if self._tls_failure.done() and (reason := self._tls_failure.result()):
@@ -170,7 +172,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._exchanges = exchanges
         self._parser = ResponseParser()
         self._partial_line = b""
-        self.last_used_s = self._pipeline.loop.time()
+        self.last_used_s = self._pipeline.now_s()
         self.is_slow = False
         self._is_new = False
         self._sent_s = monotonic()
@@ -265,7 +267,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         pipeline = self._pipeline
         parser = self._parser
         exchanges = self._exchanges
-        now_s = pipeline.loop.time()
+        now_s = pipeline.now_s()
         is_shared = len(exchanges) > 1
         if is_shared and parser.status == 200:
             pipeline.sharing_endpoints.add(self.endpoint)

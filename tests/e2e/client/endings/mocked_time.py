@@ -106,8 +106,6 @@ async def use_async_client(address, silent):
                 await idle.next(timeout=SHORT_TTL if MODE == "frozen" else 0.05)
             await lock.renew()
         assert await client.lock_info(PREFIX) is None
-    if (LIBRARY, CLIENT) == ("freezegun", "async") and silent.startswith("http:"):
-        return  # The requests to a cluster use the timers of the event loop.
     async with kvstore.connect_async(silent, timeout=0.2) as client:
         with raises(kvstore.KvstoreError):
             await client.get("k")
