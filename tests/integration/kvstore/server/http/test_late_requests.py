@@ -113,11 +113,11 @@ async def test_weak_write_on_a_connection_that_the_node_has_just_closed_goes_to_
 async def test_weak_write_in_flight_waits_for_a_node_that_has_closed_its_port(
     node: HttpNode, other: scripted_node.ScriptedNode, endpoints: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    failed_probes: list[str] = []
+    failed_probes = []
     probe = NodePool._probe
 
-    async def record_probe(pool: NodePool, endpoint: str, timeout_s: float) -> str | None:
-        if reason := await probe(pool, endpoint, timeout_s):
+    async def record_probe(*arguments):
+        if reason := await probe(*arguments):
             failed_probes.append(reason)
         return reason
 
