@@ -154,6 +154,13 @@ class Pipeline(SmallClient[PipelineConnection]):
         except (NoNodeReachable, RuntimeError, ValueError):
             resolve_all(exchanges, Pending.NOT_SENT)
 
+    async def _open(self, endpoint: str, timeout_s: float) -> PipelineConnection:
+        """The caller must write without waiting first, because a connection that closes before that fails no call."""
+        connection = await super()._open(endpoint, timeout_s)
+        if not connection.is_usable():
+            raise await connection.early_close_error()
+        return connection
+
     async def _open_at(self, endpoint: str, address_info: Any) -> PipelineConnection:
         try:
             sock = new_keepalive_socket(address_info)
@@ -163,12 +170,9 @@ class Pipeline(SmallClient[PipelineConnection]):
             except BaseException:
                 sock.close()
                 raise
-            connection = await self._connection_over(sock, endpoint)
+            return await self._connection_over(sock, endpoint)
         except (OSError, UnicodeError) as error:
             raise connect_error(error, endpoint) from error
-        if not connection.is_usable():
-            raise await connection.early_close_error()
-        return connection
 
     async def _connection_over(self, sock: socket.socket, endpoint: str) -> PipelineConnection:
         url = urlsplit(endpoint)

@@ -227,6 +227,22 @@ async def test_write_succeeds_after_the_node_closed_an_idle_connection(ending: s
         assert len(requests) == 3
 
 
+@pytest.mark.parametrize("iterations", range(12))
+async def test_read_fails_without_a_timeout_whenever_a_new_connection_is_closed(iterations: int) -> None:
+    async def close_soon(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        writer.transport.abort()
+
+    async with (
+        await asyncio.start_server(close_soon, "127.0.0.1", 0) as server,
+        NodesWithoutRetries([f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"]) as client,
+    ):
+        with pytest.raises((NoNodeReachable, ReadFailed)) as caught:
+            await client.request("GET", "/v1/kv/k", timeout_s=30)
+    assert not isinstance(caught.value, ReadTimedOut)
+
+
 async def test_error_names_the_host_that_cannot_be_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_to_resolve(*_: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
