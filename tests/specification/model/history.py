@@ -1,0 +1,189 @@
+"""Policies, history and rollbacks, as docs/guides/history.md describes them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from tests.specification.model.keys import Keys, Operation
+from tests.specification.model.state import Change, Policy, Refused, Version
+
+KEEP_VERSIONS_MAX = 1_000
+SAME_EXPIRY_S = 1.0
+"""Expiry times that are at most this far apart count as equal in a plan."""
+
+
+class Moment(NamedTuple):
+    """A time in the past, and the index of the state that the store had then."""
+
+    time: float
+    index: int
+
+
+@dataclass
+class KeyHistory:
+    recorded: list[Change] = field(default_factory=list)
+    """The entries that are still kept, newest first."""
+    lost_before: int = 0
+    """The entries for the states before this index have exceeded a limit, or were erased."""
+    aged_before: float = 0.0
+    """Earlier times have been older than `keep_for`."""
+    restored: tuple[float, Change | None] | None = None
+    """The time to which a rollback last returned the key, and the change that it made."""
+
+
+class History(Keys):
+    def __init__(self, now: float) -> None:
+        super().__init__(now)
+        self.histories: dict[str, KeyHistory] = defaultdict(KeyHistory)
+
+    # -- policies --------------------------------------------------------------------------------------------------
+
+    def set_policy(self, prefix: str, policy: Policy) -> dict[str, Any]:
+        if policy == Policy():
+            raise Refused("BadRequest")
+        self.require("admin", prefix)
+        if policy.keep_for and not policy.keep_versions:
+            policy = replace(policy, keep_versions=KEEP_VERSIONS_MAX)
+        self.add_state(policies=self.state.policies | {prefix: policy})
+        self.trim()
+        return {"prefix": prefix, **vars(policy)}
+
+    def remove_policy(self, prefix: str) -> bool:
+        self.require("admin", prefix)
+        existed = prefix in self.state.policies
+        self.add_state(policies={other: policy for other, policy in self.state.policies.items() if other != prefix})
+        self.trim()
+        return existed
+
+    def policies(self) -> list[dict[str, Any]]:
+        return [{"prefix": prefix, **vars(policy)} for prefix, policy in sorted(self.state.policies.items())]
+
+    # -- entries ---------------------------------------------------------------------------------------------------
+
+    def commit(self, changes: dict[str, Change]) -> None:
+        for key, change in changes.items():
+            if self.state.history_policy(key):
+                self.histories[key].recorded = [change, *self.entries(key)]
+        super().commit(changes)
+        self.trim()
+
+    def entries(self, key: str) -> list[Change]:
+        """Return the history of a key. A current value that was not recorded comes first, without a token."""
+        recorded, current = self.histories[key].recorded, self.current(key)
+        if not recorded and not self.state.history_policy(key):
+            return []
+        if current is None or (recorded and recorded[0].commit is current.commit):
+            return recorded
+        return [replace(current, token=None, owner=None), *recorded]
+
+    def trim(self) -> None:
+        """Remove the entries that exceed a limit of the policy in force. They never return."""
+        for key, history in self.histories.items():
+            if (policy := self.state.history_policy(key)) is None:
+                continue
+            if policy.keep_for:
+                history.aged_before = max(history.aged_before, self.now - policy.keep_for)
+            entries = self.entries(key)
+            kept = [entry for entry, ends_at in self._lifetimes(key)[: policy.keep_versions] if self.now < ends_at]
+            if len(kept) < len(entries):
+                history.lost_before = max(history.lost_before, (kept or entries)[-1 if kept else 0].commit.index)
+                history.recorded = [entry for entry in history.recorded if entry in kept]
+
+    def _lifetimes(self, key: str) -> list[tuple[Change, float]]:
+        """Return each entry with the time at which it ages out: `keep_for` after it was replaced.
+
+        The newest entry stays while it is the key's value, and for `keep_for` after its deletion or expiry.
+        """
+        policy, entries = self.state.history_policy(key), self.entries(key)
+        if not (entries and policy and policy.keep_for):
+            return [(entry, float("inf")) for entry in entries]
+        newest = entries[0]
+        ended = [newest.commit.time if newest.value is None else newest.expires_at or float("inf")]
+        ended += [newer.commit.time for newer, _ in pairwise(entries)]
+        return [(entry, time + policy.keep_for) for entry, time in zip(entries, ended, strict=True)]
+
+    def history(self, key: str) -> list[Change]:
+        self.require("read", key)
+        if not self.entries(key) and not self.state.history_policy(key):
+            raise Refused("NotFound")
+        return self.entries(key)
+
+    def prefix_history(self, prefix: str, since: Moment | None) -> list[Change]:
+        keys = sorted(key for key in self.state.values if key.startswith(prefix))
+        return [entry for key in keys for entry in self.entries(key) if not since or entry.commit.index > since.index]
+
+    def erase_history(self, key: str) -> int:
+        """Erase the entries, and return their number. The current value stays."""
+        self.require("admin", key)
+        history = self.histories[key]
+        count, history.recorded, history.restored = len(history.recorded), [], None
+        self.add_state()
+        history.lost_before = len(self.states) - 1
+        return count
+
+    # -- rollbacks -------------------------------------------------------------------------------------------------
+
+    def rollback(self, key: str, version: Version, condition: Version | str | None) -> Any:
+        """Write the value of an entry as a new version without a TTL."""
+        entry = next((entry for entry in self.history(key) if entry.version is version), None)
+        if entry is None:
+            raise Refused("NotFound", *(["ConditionFailed"] if self.is_owned(key) else []))
+        if self.is_owned(key):
+            raise Refused("ConditionFailed", *([] if self.may("write", key) else ["NotAllowed"]))
+        kind = "delete" if entry.value is None else "put"
+        return self.transact([Operation(kind, key, entry.value, entry.content_type, condition=condition)])[0]
+
+    def is_owned(self, key: str) -> bool:
+        """Return True if a live registration wrote the key's current value under a history policy."""
+        current, recorded = self.current(key), self.histories[key].recorded
+        return bool(current and current.owner and current.owner.is_live and recorded and recorded[0] is current)
+
+    def value_to_restore(self, key: str, to: Moment) -> Change | None:
+        """Return the key's value at a moment, unless the value has expired since or its registration has ended."""
+        then = self.states[to.index].values.get(key)
+        if then is None or not then.is_live(self.now):
+            return None
+        was_recorded = self.states[then.commit.index].history_policy(key)
+        return None if then.owner and was_recorded and not then.owner.is_live else then
+
+    def allowed_steps(self, key: str, to: Moment, tolerance_s: float) -> set[str]:
+        """Return what a plan may say about a key: "nothing", "put", "delete", "unknown", "owned" or "before-policy".
+
+        `tolerance_s` is how exactly the model knows the store's expiry times.
+        """
+        history, current, then = self.histories[key], self.current(key), self.value_to_restore(key, to)
+        allowed = set()
+        for same_expiry_s in (SAME_EXPIRY_S - tolerance_s, SAME_EXPIRY_S + tolerance_s):
+            if _is_same(current, then, max(same_expiry_s, 0)):
+                allowed.add("nothing")
+            else:
+                allowed.add("owned" if self.is_owned(key) else "put" if then else "delete")
+        if history.restored == (to.time, self.state.values.get(key)) and "nothing" in allowed:
+            return allowed  # Repeating a rollback finds nothing to do.
+
+        covered = [bool(state.history_policy(key)) for state in self.states]
+        is_outside = not all(covered[to.index :]) or to.time < history.aged_before
+        if is_outside or to.index < history.lost_before:
+            allowed |= {"unknown", "owned"} if self.is_owned(key) else {"unknown"}
+        if not any(covered[to.index :]) or (is_outside and current is None and not self.entries(key)):
+            allowed.add("nothing")  # The store has no trace of the key's changes.
+        if current and not any(covered[: to.index + 1]) and any(covered):
+            allowed.add("before-policy")
+        return allowed
+
+    def apply_step(self, key: str, action: str, to: Moment) -> None:
+        """Apply a "put" or "delete" step of a plan."""
+        self.transact([self.rewriting(self.value_to_restore(key, to)) if action == "put" else Operation("delete", key)])
+        if self.state.history_policy(key):
+            self.histories[key].restored = to.time, self.state.values.get(key)
+
+
+def _is_same(one: Change | None, other: Change | None, same_expiry_s: float) -> bool:
+    """The state of a key is its value, its content type and its expiry time."""
+    if one is None or other is None:
+        return one is other
+    is_same_expiry = abs((one.expires_at or 0) - (other.expires_at or 0)) <= same_expiry_s
+    return is_same_expiry and (one.value, one.content_type) == (other.value, other.content_type)

@@ -1,0 +1,1 @@
+"""The rules of the state machine, in one class for each area of the product."""
