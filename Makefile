@@ -32,6 +32,7 @@ lint: $(VENV)/.develops
 	$(BIN)/mypy examples tests/contracts/result_types.py
 	$(BIN)/lint-imports
 	$(BIN)/python -m tests.contracts.operation_table
+	$(BIN)/python -m tests.specification.coverage
 
 # Builds the images and runs the containers with each installed version of Compose. The tests are skipped if no
 # container engine is running.

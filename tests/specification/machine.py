@@ -127,15 +127,12 @@ class Machine(RuleBasedStateMachine):
     def settle(self, wait_s: float = 0.0) -> None:
         """Let time pass until no expiry or renewal is so close that its order with the next call is uncertain."""
         margin_s = 2 * self.store.tolerance_s
-        is_overrun = self.is_late()
         self.environment.sleep(wait_s + self.store.pause_s)
         while True:
             self.model.advance(now := self.environment.now())
             if not (close := [time for time in self.model.deadlines() if abs(time - now) < margin_s]):
                 break
             self.environment.sleep(max(close) + margin_s - now + self.store.pause_s)
-        if is_overrun:
-            self.seen["long steps"] += 1
         if not self.moments or self.moments[-1].index < len(self.model.states) - 1 or wait_s:
             self.moments.append(Moment(round(now, 3), len(self.model.states) - 1))
             self.environment.sleep(0.002)

@@ -12,6 +12,7 @@ from typing import Any
 from tests.specification.model.state import BYTES, Change, Commit, Refused, Registration, Timeline, Version
 
 IDEMPOTENCY_S = 600
+FAILED_CONDITIONS = {"VersionMismatch", "ValueMismatch", "Exists", "NotFound", "NotANumber", "OutOfRange"}
 PERMISSIONS = {
     **dict.fromkeys(("get", "compare"), ("read",)),
     **dict.fromkeys(("put", "delete", "append", "touch"), ("write",)),
@@ -48,8 +49,8 @@ class Keys(Timeline):
         self.granted_fences: set[tuple[str, int]] = set()
         self.highest_fences: dict[tuple[str, str], int] = {}
         """The highest fencing token of each key and lock. It outlasts the key's value."""
-        self.remembered: dict[tuple[str | None, str], tuple[float, list[Operation], list[Any]]] = {}
-        """The time, the operations and the results of each access token's idempotency keys."""
+        self.remembered: dict[tuple[str | None, str], tuple[float, list[Operation], Any]] = {}
+        """The time, the operations and the outcome of each access token's idempotency keys."""
 
     # -- transactions ----------------------------------------------------------------------------------------------
 
@@ -157,17 +158,32 @@ class Keys(Timeline):
             "expires_in": change.expires_at and change.expires_at - self.now,
         }
 
+    # -- idempotency keys ------------------------------------------------------------------------------------------
+
     def transact_once(self, operations: list[Operation], idempotency_key: str) -> list[Any]:
-        """Run a strong transaction, or return the result of the first call with this idempotency key."""
+        """Run a strong transaction, or repeat the result or the failed condition of the first call with this key."""
         name = self.caller, idempotency_key
-        if name not in self.remembered or self.remembered[name][0] + IDEMPOTENCY_S < self.now:
-            self.remembered[name] = self.now, operations, self.transact(operations)
-        _, first, results = self.remembered[name]
+        if idempotency_key not in self.remembered_calls():
+            try:
+                self.remembered[name] = self.now, operations, self.transact(operations)
+            except Refused as refused:
+                if not FAILED_CONDITIONS.issuperset(refused.args):
+                    raise
+                self.remembered[name] = self.now, operations, refused
+        _, first, outcome = self.remembered[name]
         if operations != first:
-            raise Refused(
-                "BadRequest", *(error for each in operations for error in self._request_errors(each, "strong"))
-            )
-        return results
+            raise Refused("BadRequest")
+        if isinstance(outcome, Refused):
+            raise Refused(*outcome.args)
+        return outcome
+
+    def remembered_calls(self) -> dict[str, list[Operation]]:
+        """Return the operations of each idempotency key that the caller has used in the last ten minutes."""
+        return {
+            idempotency_key: operations
+            for (caller, idempotency_key), (time, operations, _) in self.remembered.items()
+            if caller == self.caller and self.now < time + IDEMPOTENCY_S
+        }
 
     # -- many keys -------------------------------------------------------------------------------------------------
 

@@ -50,6 +50,13 @@ class Model(History):
         """Remove a holder. Its fencing token stays valid for the keys that have not seen a higher one."""
         del self.locks[name].holders[fence]
 
+    def break_lock(self, name: str, fence: int, raised_fence: int) -> bool:
+        """Remove a holder, and issue a fencing token that nobody holds. Return False as grant() does."""
+        self.release(name, fence)
+        is_higher = self.grant(name, "", self.locks[name].permits, raised_fence)
+        self.release(name, raised_fence)
+        return is_higher
+
     def lock_info(self, name: str) -> dict[str, Any] | None:
         lock = self.locks[name]
         holders = [{"owner": owner, "fence": fence} for fence, owner in lock.holders.items()]

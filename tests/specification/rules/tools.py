@@ -54,7 +54,6 @@ class ToolRules(Machine):
 
     @step(when=lambda self: self.store.has_history and self.model.state.values)
     def back_up(self) -> None:
-        self.disconnect()
         self.settle()
         self.backup = self.environment.new_path(".kvbackup"), deepcopy(self.model), list(self.moments)
         if self.store.is_cluster:

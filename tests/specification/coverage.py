@@ -1,0 +1,55 @@
+"""Checks that every public method has a rule, or a reason for having none. `make lint` runs this module."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterator
+
+import kvstore
+from tests.specification.machines import AREAS
+
+CLASSES = ("Client", "Session", "Lock", "Election", "Registration", "Watch")
+"""The rules call the asynchronous form of each class, which the synchronous form wraps."""
+_SHARED_LEASE_METHODS = {
+    "take": "acquire() and campaign() are its public names.",
+    "give_back": "release() and resign() are its public names.",
+    "leave": "It ends a `with` block, and differs from release() only in the errors that it hides.",
+    "abandon": "Only the client calls it, when a holder is interrupted.",
+    "until_lost": "It observes the client's own clock, and changes nothing in the store.",
+}
+REASONS = {
+    **{f"{owner}.{name}": why for owner in ("Lock", "Election") for name, why in _SHARED_LEASE_METHODS.items()},
+    "Watch.begin": "The first read of a watch calls it.",
+}
+"""Why these methods have no rule."""
+
+
+def public_methods() -> set[str]:
+    return {
+        f"{owner}.{name}"
+        for owner in CLASSES
+        for form in (owner, f"Async{owner}")
+        for name, _ in inspect.getmembers(getattr(kvstore, form), callable)
+        if not name.startswith("_")
+    }
+
+
+def rules() -> dict[str, tuple[str, ...]]:
+    """Return the methods that each rule says it calls. The tests check that it does."""
+    members = (member for area in AREAS["everything"] for member in inspect.getmembers(area))
+    return {name: rule.methods for name, rule in members if hasattr(rule, "methods")}
+
+
+def omissions() -> Iterator[str]:
+    public, covered = public_methods(), {method for methods in rules().values() for method in methods}
+    for method in sorted(public - covered - REASONS.keys()):
+        yield f"tests/specification: {method}() has no rule. Add one in rules/, or a reason in coverage.py."
+    for method in sorted((covered | REASONS.keys()) - public):
+        yield f"tests/specification: {method}() is named by a rule or a reason, but is not a public method."
+    for method in sorted(covered & REASONS.keys()):
+        yield f"tests/specification/coverage.py: {method}() has a rule, so remove its reason."
+
+
+if __name__ == "__main__":
+    sys.exit("\n".join(omissions()) or 0)
