@@ -53,6 +53,7 @@ from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
+from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks
@@ -153,8 +154,7 @@ class NodeComponents(ABC):
             self.services, self.coordinator, self.primary.intent_waiters, self._unprepared_puts
         )
         self.sizes = ValueSizes(self.services)
-        self.policies = Policies(self.services, self.coordinator.read, self.locks.registers.of(POLICIES_KEY))
-        self.history = HistoryService(self.services, self.policies, self.coordinator, self.page)
+        self._build_routing()
         self._build_recovery(directory_identity, scrub_period_s)
         self._build_snapshots_and_heartbeats(data_directory)
         self._build_repair(anti_entropy_interval_s, purge_after_s)
@@ -226,13 +226,24 @@ class NodeComponents(ABC):
         deferred = self.displaced_writes.deferred
         lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
         self.snapshot_listings = SnapshotListings(self.services, lister, self._announce_expiry, deferred)
-        # These entry points are bound methods instead of wrappers, which saves one call per request.
         self.page = lister.page
-        self.write = coordinator.write
-        self.begin_write = coordinator.begin_write
-        self.begin_writes = coordinator.begin_writes
-        self.begin_read = coordinator.reader.begin_read
         self.locks = ClusterLocks(self.services, self.primary, read=coordinator.read, page=self.page)
+
+    def _build_routing(self) -> None:
+        self.policies = Policies(self.services, self.coordinator.read, self.locks.registers.of(POLICIES_KEY))
+        self.history = HistoryService(self.services, self.policies, self.coordinator, self.page)
+        router = RequestRouter(
+            self.services, self.coordinator, self.transactions, self.policies, self._clock_offset_max_s
+        )
+        self.enforcer = router.enforcer
+        # These entry points are bound methods instead of wrappers, which saves one call per request.
+        self.read = router.read
+        self.begin_read = router.begin_read
+        self.write = router.write
+        self.begin_write = router.begin_write
+        self.begin_writes = router.begin_writes
+        self.transact = router.transact
+        self.write_above = router.write_above
 
     async def _announce_expiry(self, expired_until_ms: int) -> None:
         await self.heartbeats.announce_expiry(expired_until_ms)

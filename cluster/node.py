@@ -2,7 +2,7 @@
 
 This module has the node's lifecycle (load, start, topology changes, drain) and its entry points. Client requests enter
 through `read`, `write`, `transact` and `page`, and requests from other nodes through `on_request`. assembly.py builds
-the node's components, and dispatch.py routes the requests from other nodes.
+the node's components, routing.py routes the requests from clients, and dispatch.py those from other nodes.
 """
 
 from __future__ import annotations
@@ -13,22 +13,18 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 import structlog
-from msgspec.structs import replace
 
 from kvstore.cluster.assembly import CLOCK_CEILING, NodeComponents
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
-from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
 from kvstore.cluster.dispatch import Handler, RequestDispatcher
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
 from kvstore.cluster.protocol.messages.replication import PeerResult, ReadRecord, RecordReply, Unhealthy
 from kvstore.cluster.rebalancing.epoch_metadata import NEW_DIRECTORY_REASON, epoch_metadata
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
-from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 
 DRAIN_POLL_S = 0.01
 """How often a node that is shutting down checks whether its running requests have finished."""
@@ -87,6 +83,9 @@ class ClusterNode(NodeComponents):
         self._tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
         self._tasks.spawn(self.rebalancer.run(), "run membership changes")
         self._tasks.spawn(self.transactions.run(), "finish abandoned transactions")
+        self._tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
+        self._tasks.spawn(self.policies.run(), "refresh the policies")
+        self._tasks.spawn(self.history.run(), "remove old history entries")
         self.rebalancer.on_new_topology()
 
     def _before_heartbeat(self) -> None:
@@ -165,27 +164,6 @@ class ClusterNode(NodeComponents):
         self._commits.set_metadata(CLOCK_CEILING, str(self.ballots.close()).encode())
 
     # -- requests from clients ---------------------------------------------------------------------------------------
-
-    async def read(self, request: ReadRequest) -> FencedReadOutcome:
-        """Read a key, honouring the request's consistency level, fencing token and minimum version."""
-        if request.fence is not None:
-            return await self.coordinator.read_fenced(request, request.fence)
-        if request.at_least:
-            return await read_at_least(self.services, self.coordinator.reader, request)
-        return await self.coordinator.read(request)
-
-    async def transact(self, request: TransactionRequest) -> TransactionOutcome:
-        """Run a transaction, once no snapshot listing holds any of its keys."""
-        gate = self.coordinator.gate
-        if gate.holds:
-            request = replace(
-                request, timeout_s=await gate.wait([key for key, _ in request.operations], request.timeout_s)
-            )
-        running = gate.begin(request.operations)
-        try:
-            return await self.transactions.execute(request)
-        finally:
-            gate.finish(running, len(request.operations))
 
     async def versions(self, key: bytes, timeout_s: float) -> dict[int, PeerResult | None]:
         """Ask every replica of a key for its record without the value, and return the replies by node id.

@@ -98,10 +98,6 @@ class Coordinator:
         self.begin_writes((request,), remaining_s, partial(report_single, partial(tasks.set_result_once, outcome)))
         return await outcome
 
-    def begin_write(self, request: WriteRequest, on_outcome: Callable[[WriteOutcome], None]) -> None:
-        """Start a write that has no fencing token. `on_outcome` is called once, possibly before this method returns."""
-        self.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
-
     def begin_writes(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
     ) -> None:

@@ -306,7 +306,7 @@ class Cluster:
         await self.start()
 
     async def start(self) -> None:
-        """Start all nodes, and wait until every connected node has passed its startup check."""
+        """Start all nodes, and wait until every connected node has passed its startup check and read the policies."""
         for node in self.nodes:
             await node.load()
             await node.start()
@@ -316,6 +316,8 @@ class Cluster:
                 not any(node.health.flags & HealthFlag.UNVERIFIED for node in self.nodes if node.node_id not in down)
             )
         )
+        if len(self.nodes) - len(down) >= self.topology.majority:
+            await until(lambda: all(node.policies.is_loaded for node in self.nodes if node.node_id not in down))
         await asyncio.sleep(ROUND_TRIP_S)
 
     def key_with_primary(self, node_id: int) -> bytes:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeVar
 
 from kvstore.api.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
-from kvstore.cluster.coordination.writing.batch import OnOutcomes, report_single
-from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.locks.register import NotChanged, Register
@@ -27,7 +25,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
-from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.snapshots.listings import SnapshotListings
 from kvstore.cluster.snapshots.restore import BackupRestorer
@@ -39,7 +37,6 @@ from kvstore.server.backend.membership_state import MembershipState
 from kvstore.server.backend.token_store import NodeTokenStore
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.stats.collector import collect_cluster_stats
-from kvstore.storage.ballot import unix_ms_of
 
 STILL_FORMING = "the cluster is still starting: not all initial members have reported their zones"
 """The reason for rejecting requests before a new cluster has agreed on its first topology."""
@@ -59,14 +56,13 @@ class NodeBackend:
     replica. Requests for locks and votes go directly to cluster/locks/service.py.
     """
 
-    def __init__(self, config: NodeConfig, state: MembershipState, cluster: ClusterNode, tasks: Tasks) -> None:
+    def __init__(self, config: NodeConfig, state: MembershipState, cluster: ClusterNode) -> None:
         self._config = config
         self._state = state
         self._cluster = cluster
-        self._tasks = tasks
         self._policies = cluster.policies
-        self._enforcer = PolicyEnforcer(cluster.services, cluster.policies, cluster.coordinator, cluster.transact)
-        self.limit_append = self._enforcer.limit_append
+        self.limit_append = cluster.enforcer.limit_append
+        self.write_above = cluster.write_above
 
     @property
     def admin(self) -> MembershipAdmin:
@@ -134,10 +130,8 @@ class NodeBackend:
         """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
         if not self._state.is_serving:
             on_outcome(self._unavailable(request.needed))
-        elif request.fence is None and not request.at_least:
+        else:
             self._cluster.begin_read(request, on_outcome)
-        else:  # The read must first check a fencing token, or may have to try more replicas to reach `at_least`.
-            self._tasks.spawn(_deliver(self._cluster.read(request), on_outcome), "read in several steps")
 
     def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None], author: str | None = None) -> None:
         """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns.
@@ -146,12 +140,8 @@ class NodeBackend:
         """
         if not self._state.is_serving:
             on_outcome(self._unavailable(request.needed))
-        elif request.key.startswith(self._policies.prefixes) and self._enforcer.needs_enforcing(request):
-            self._begin_enforced([request], [0], request.timeout_s, partial(report_single, on_outcome), author)
-        elif request.fence is None:
-            self._cluster.begin_write(request, on_outcome)
         else:
-            self._tasks.spawn(_deliver(self._cluster.write(request), on_outcome), "write with a fencing token")
+            self._cluster.begin_write(request, on_outcome, author)
 
     def begin_writes(
         self,
@@ -160,53 +150,16 @@ class NodeBackend:
         on_outcomes: Callable[[WriteOutcomes], None],
         author: str | None = None,
     ) -> None:
-        """Start several strong writes to different keys with the same quorum size, which is cheaper than one by one.
-
-        The writes are independent. `on_outcomes` is called as they finish, and reports each write exactly once. All of
-        them time out `timeout_s` from now, regardless of their own timeouts.
-        """
+        """Start several independent strong writes, as RequestRouter.begin_writes does."""
         if not self._state.is_serving:
             on_outcomes([(index, self._unavailable(request.needed)) for index, request in enumerate(requests)])
-            return
-        prefixes = self._policies.prefixes
-        enforced = prefixes and [
-            index
-            for index, request in enumerate(requests)
-            if request.key.startswith(prefixes) and self._enforcer.needs_enforcing(request)
-        ]
-        if not enforced:
-            self._cluster.begin_writes(requests, timeout_s, on_outcomes)
-            return
-        for group in self._enforcer.in_groups(requests, enforced):
-            self._begin_enforced(requests, group, timeout_s, on_outcomes, author)
-        if others := sorted({*range(len(requests))}.difference(enforced)):
-            self._cluster.begin_writes(
-                [requests[index] for index in others],
-                timeout_s,
-                lambda outcomes: on_outcomes([(others[position], outcome) for position, outcome in outcomes]),
-            )
-
-    def _begin_enforced(
-        self,
-        requests: Sequence[WriteRequest],
-        indexes: Sequence[int],
-        timeout_s: float,
-        on_outcomes: OnOutcomes,
-        author: str | None,
-    ) -> None:
-        def report(result: Sequence[Any] | Exception) -> None:
-            outcomes = [result] * len(indexes) if isinstance(result, Exception) else result
-            on_outcomes(list(zip(indexes, outcomes, strict=True)))
-
-        writing = self._enforcer.write([requests[index] for index in indexes], timeout_s, author)
-        self._tasks.spawn(_deliver(writing, report), "write under a policy")
+        else:
+            self._cluster.begin_writes(requests, timeout_s, on_outcomes, author)
 
     async def transact(self, request: TransactionRequest, author: str | None = None) -> TransactionOutcome:
         if not self._state.is_serving:
             return self._unavailable(request.needed)
-        if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
-            return await self._enforcer.transact(request, author)
-        return await self._cluster.transact(request)
+        return await self._cluster.transact(request, author)
 
     def known_size(self, key: bytes) -> int | None:
         """Return the size of a key's value if this node knows it without a lookup, or None."""
@@ -223,14 +176,6 @@ class NodeBackend:
     async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
         """Ask replicas for the sizes of the keys' stored values. With `quorum`, ask a majority of the replicas."""
         return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self._state.is_serving else {}
-
-    def write_above(self, version: int) -> int:
-        """Make this node's later ballots exceed `version` and return it. If it is far ahead, return 0 instead."""
-        ballots = self._cluster.ballots
-        if unix_ms_of(version) > ballots.now_ms() + 1000 * self._config.clock_offset_max_s:
-            return 0
-        ballots.absorb(version)
-        return version
 
     async def list(self, request: ListRequest) -> ListOutcome:
         if not self._state.is_serving:
@@ -277,12 +222,3 @@ async def await_outcome(begin: Callable[[T, Callable[[Any], None]], None], reque
     outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     begin(request, partial(set_result_once, outcome))
     return await outcome
-
-
-async def _deliver(operation: Coroutine[Any, Any, Any], on_outcome: Callable[[Any], None]) -> None:
-    """Await an operation, and pass its result or its exception to `on_outcome`."""
-    try:
-        outcome = await operation
-    except Exception as error:
-        outcome = error
-    on_outcome(outcome)

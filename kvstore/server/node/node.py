@@ -116,7 +116,7 @@ class Node:
         self._view = ClusterView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
         self._http = HttpServer(
             config,
-            NodeBackend(config, self._state, self._cluster, self._tasks),
+            NodeBackend(config, self._state, self._cluster),
             self._cluster.locks,
             self._view,
             self._metrics,
@@ -228,9 +228,6 @@ class Node:
             await poll_until(lambda: state.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
         if not state.is_joining:
             await self._cluster.start()
-            self._tasks.spawn(self._cluster.restorer.follow_marker(), "follow the restore marker")
-            self._tasks.spawn(self._cluster.policies.run(), "refresh the policies")
-            self._tasks.spawn(self._cluster.history.run(), "remove old history entries")
         self._view.mark_started()
         if state.is_member and not state.is_founding:
             await poll_until(lambda: not self._view.not_ready_reasons(), READY_WAIT_S, READY_POLL_S)

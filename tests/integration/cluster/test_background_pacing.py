@@ -9,6 +9,7 @@ import pytest
 from kvstore.cluster.protocol.messages.replication import DigestRead
 from kvstore.cluster.rebalancing import throttle
 from kvstore.cluster.recovery import scrubber
+from kvstore.cluster.runtime.traffic import WINDOW_S
 from tests.support.in_process_cluster import Cluster, form_cluster
 
 
@@ -48,6 +49,7 @@ async def test_background_work_slows_down_with_client_traffic(
 
 async def test_transfer_steps_shrink_after_failures_and_grow_again_once_they_are_quick() -> None:
     pacing = (await form_cluster()).nodes[0].throttle
+    await asyncio.sleep(WINDOW_S)  # The reads with which the nodes start count as traffic.
     for _ in range(10):
         pacing.note_failed_step()
     step = pacing.begin_step()

@@ -140,9 +140,10 @@ async def test_run_expires_when_a_majority_replies_too_late() -> None:
         finally:
             closed.append(_now_s())
 
+    began_s = _now_s()
     run = ProtocolRun(cluster, steps(), timeout_s=1)
     assert await run.ended == ("expired", None)
-    assert 1 <= closed[0] <= 1 + DEADLINE_SLACK_S
+    assert 1 <= closed[0] - began_s <= 1 + DEADLINE_SLACK_S
     await asyncio.sleep(1)
 
 

@@ -1,0 +1,143 @@
+"""Chooses the path that a client's request takes, from its options and the policies of its keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.reading.at_least import read_at_least
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.writing.batch import OnOutcomes, report_single
+from kvstore.cluster.history.enforcement import PolicyEnforcer
+from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest, WriteOutcome, WriteRequest
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
+from kvstore.cluster.transactions.service import TransactionService
+from kvstore.storage.ballot import unix_ms_of
+
+
+class RequestRouter:
+    """The entry point for the reads, writes and transactions of clients.
+
+    `author` identifies the caller in the history of the keys that it changes. The methods that take a callback are
+    cheaper than their asynchronous forms, because an ordinary request then needs no task.
+    """
+
+    def __init__(
+        self,
+        services: NodeServices,
+        coordinator: Coordinator,
+        transactions: TransactionService,
+        policies: Policies,
+        clock_offset_max_s: float,
+    ) -> None:
+        self._services = services
+        self._coordinator = coordinator
+        self._transactions = transactions
+        self._policies = policies
+        self._clock_offset_max_s = clock_offset_max_s
+        self.enforcer = PolicyEnforcer(services, policies, coordinator, self._execute)
+
+    async def read(self, request: ReadRequest) -> FencedReadOutcome:
+        """Read a key, honouring the request's consistency level, fencing token and minimum version."""
+        if request.fence is not None:
+            return await self._coordinator.read_fenced(request, request.fence)
+        if request.at_least:
+            return await read_at_least(self._services, self._coordinator.reader, request)
+        return await self._coordinator.read(request)
+
+    def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
+        """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
+        if request.fence is None and not request.at_least:
+            self._coordinator.reader.begin_read(request, on_outcome)
+        else:
+            self._services.tasks.spawn(_deliver(self.read(request), on_outcome), "read in several steps")
+
+    async def write(self, request: WriteRequest, author: str | None = None) -> WriteOutcome:
+        """Write or delete a key, honouring its policy and the request's consistency level and fencing token."""
+        if request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request):
+            (outcome,) = await self.enforcer.write([request], request.timeout_s, author)
+            return outcome
+        return await self._coordinator.write(request)
+
+    def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None], author: str | None = None) -> None:
+        """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
+        if request.fence is None and not (
+            request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request)
+        ):
+            self._coordinator.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
+        else:
+            self._services.tasks.spawn(_deliver(self.write(request, author), on_outcome), "write in several steps")
+
+    def begin_writes(
+        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcomes, author: str | None = None
+    ) -> None:
+        """Start several strong writes to different keys with the same quorum size, which is cheaper than one by one.
+
+        The writes are independent, and have no fencing tokens. `on_outcomes` is called as they finish, and reports each
+        write exactly once. All of them time out `timeout_s` from now, regardless of their own timeouts.
+        """
+        prefixes = self._policies.prefixes
+        enforced = prefixes and [
+            index
+            for index, request in enumerate(requests)
+            if request.key.startswith(prefixes) and self.enforcer.needs_enforcing(request)
+        ]
+        if not enforced:
+            self._coordinator.begin_writes(requests, timeout_s, on_outcomes)
+            return
+        for group in self.enforcer.in_groups(requests, enforced):
+            writing = self.enforcer.write([requests[index] for index in group], timeout_s, author)
+            report = partial(_report_group, group, on_outcomes)
+            self._services.tasks.spawn(_deliver(writing, report), "write under a policy")
+        if others := sorted({*range(len(requests))}.difference(enforced)):
+            self._coordinator.begin_writes(
+                [requests[index] for index in others],
+                timeout_s,
+                lambda outcomes: on_outcomes([(others[position], outcome) for position, outcome in outcomes]),
+            )
+
+    async def transact(self, request: TransactionRequest, author: str | None = None) -> TransactionOutcome:
+        """Run a transaction or an atomic operation under the policies of its keys."""
+        if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
+            return await self.enforcer.transact(request, author)
+        return await self._execute(request)
+
+    async def _execute(self, request: TransactionRequest) -> TransactionOutcome:
+        """Run a transaction, once no snapshot listing holds any of its keys."""
+        gate = self._coordinator.gate
+        if gate.holds:
+            request = replace(
+                request, timeout_s=await gate.wait([key for key, _ in request.operations], request.timeout_s)
+            )
+        running = gate.begin(request.operations)
+        try:
+            return await self._transactions.execute(request)
+        finally:
+            gate.finish(running, len(request.operations))
+
+    def write_above(self, version: int) -> int:
+        """Make this node's later ballots exceed `version` and return it. If it is far ahead, return 0 instead."""
+        ballots = self._services.context.ballots
+        if unix_ms_of(version) > ballots.now_ms() + 1000 * self._clock_offset_max_s:
+            return 0
+        ballots.absorb(version)
+        return version
+
+
+def _report_group(indexes: Sequence[int], on_outcomes: OnOutcomes, result: Sequence[Any] | Exception) -> None:
+    outcomes = [result] * len(indexes) if isinstance(result, Exception) else result
+    on_outcomes(list(zip(indexes, outcomes, strict=True)))
+
+
+async def _deliver(operation: Coroutine[Any, Any, Any], on_outcome: Callable[[Any], None]) -> None:
+    """Await an operation, and pass its result or its exception to `on_outcome`."""
+    try:
+        outcome = await operation
+    except Exception as error:
+        outcome = error
+    on_outcome(outcome)
