@@ -14,6 +14,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import OnOutcomes, report_single
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest, WriteOutcome, WriteRequest
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
@@ -57,14 +58,16 @@ class RequestRouter:
         else:
             self._services.tasks.spawn(_deliver(self.read(request), on_outcome), "read in several steps")
 
-    async def write(self, request: WriteRequest, author: str | None = None) -> WriteOutcome:
+    async def write(self, request: WriteRequest, author: Author | None = None) -> WriteOutcome:
         """Write or delete a key, honouring its policy and the request's consistency level and fencing token."""
         if request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request):
             (outcome,) = await self.enforcer.write([request], request.timeout_s, author)
             return outcome
         return await self._coordinator.write(request)
 
-    def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None], author: str | None = None) -> None:
+    def begin_write(
+        self, request: WriteRequest, on_outcome: Callable[[Any], None], author: Author | None = None
+    ) -> None:
         """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
         if request.fence is None and not (
             request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request)
@@ -74,7 +77,7 @@ class RequestRouter:
             self._services.tasks.spawn(_deliver(self.write(request, author), on_outcome), "write in several steps")
 
     def begin_writes(
-        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcomes, author: str | None = None
+        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcomes, author: Author | None = None
     ) -> None:
         """Start several strong writes to different keys with the same quorum size, which is cheaper than one by one.
 
@@ -101,7 +104,7 @@ class RequestRouter:
                 lambda outcomes: on_outcomes([(others[position], outcome) for position, outcome in outcomes]),
             )
 
-    async def transact(self, request: TransactionRequest, author: str | None = None) -> TransactionOutcome:
+    async def transact(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
         if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
             return await self.enforcer.transact(request, author)

@@ -11,10 +11,14 @@ from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import (
+    DIGITS_MAX,
+    AddAction,
     AppendAction,
     AtomicOperation,
+    InvalidValue,
     OperationFailed,
     OperationResult,
     SetAction,
@@ -30,9 +34,11 @@ from kvstore.cluster.model.requests import (
     WriteOutcome,
     WriteRequest,
 )
+from kvstore.cluster.protocol.versions import HISTORY_PAGES_PROTOCOL
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.transactions.outcomes import (
     NotYetSupported,
+    Recording,
     TransactionOutcome,
     TransactionRequest,
     TxnCompleted,
@@ -90,7 +96,9 @@ class PolicyEnforcer:
         groups = [shared[first : first + GROUP_KEYS_MAX] for first in range(0, len(shared), GROUP_KEYS_MAX)]
         return [*groups, *([index] for index in sorted({*indexes}.difference(shared)))]
 
-    async def write(self, requests: Sequence[WriteRequest], timeout_s: float, author: str | None) -> list[WriteOutcome]:
+    async def write(
+        self, requests: Sequence[WriteRequest], timeout_s: float, author: Author | None
+    ) -> list[WriteOutcome]:
         """Run one write, or a group from in_groups(), and return the outcomes in order."""
         first = requests[0]
         is_strong = first.level is Level.STRONG
@@ -116,23 +124,53 @@ class PolicyEnforcer:
             case failure:
                 return [failure] * len(requests)
 
-    async def transact(self, request: TransactionRequest, author: str | None) -> TransactionOutcome:
+    async def transact(self, request: TransactionRequest, author: Author | None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
         if not self._policies.is_loaded and not await self._policies.refresh(request.timeout_s / 2):
             return ReplicasUnavailable(request.needed, 0, ())
         table = self._policies.table
         policies = {key: table.policy_of(key) for key, operation in request.operations if operation.writes}
-        operations = [(key, self.limit_append(key, operation)) for key, operation in request.operations]
+        operations = [(key, self._limit_growth(key, operation)) for key, operation in request.operations]
         for key, operation in operations:
             action = operation.action
             if isinstance(action, SetAction) and policies[key].is_too_large(action.value):
                 return PolicyViolation(key, policies[key].value_bytes_max)
-        history = {key: policy for key, policy in policies.items() if policy.keep_versions}
-        limited = replace(request, operations=operations, history=history, author=author)
+        recording = self._recording([key for key, policy in policies.items() if policy.keep_versions], author)
+        limited = replace(request, operations=operations, history=recording)
         key, operation = operations[0]
-        if operation.request_id is not None and (history or self._is_in_transition(key, operation.request_id)):
-            return await self._transact_once(limited, operation.request_id)
-        return await self._transact(limited)
+        if operation.request_id is not None and (recording or self._is_in_transition(key, operation.request_id)):
+            outcome = await self._transact_once(limited, operation.request_id)
+        else:
+            outcome = await self._transact(limited)
+        if recording is not None and recording.keys_with_leftovers:
+            self._policies.cleanup.add(sorted(recording.keys_with_leftovers))
+        match outcome:
+            case TxnCompleted(OperationFailed(index, InvalidValue("out-of-range", _, str(number)))):
+                key, operation = request.operations[index]
+                if operations[index][1] is not operation and _is_in_own_range(operation, number):
+                    return PolicyViolation(key, policies[key].value_bytes_max)
+            case _:
+                pass
+        return outcome
+
+    def _recording(self, keys: Sequence[bytes], author: Author | None) -> Recording | None:
+        if not keys:
+            return None
+        context = self._services.context
+        protocols = [context.peer_health.protocols.get(node_id, 0) for node_id in self._services.topology().by_node_id]
+        coverage = {key: self._policies.table.coverage_of(key) for key in keys}
+        return Recording(coverage, author, context.ballots.now_ms, min(protocols) >= HISTORY_PAGES_PROTOCOL)
+
+    def _limit_growth(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
+        """Return an operation that fails instead of exceeding its key's size limit. A counter gets a range for that."""
+        action = operation.action
+        if not isinstance(action, AddAction):
+            return self.limit_append(key, operation)
+        if not 0 < (limit := self._policies.table.policy_of(key).value_bytes_max) <= DIGITS_MAX:
+            return operation
+        lowest, highest = 1 - 10 ** (limit - 1), 10**limit - 1
+        minimum, maximum = max(lowest, int(action.minimum or lowest)), min(highest, int(action.maximum or highest))
+        return replace(operation, action=replace(action, minimum=str(minimum), maximum=str(maximum)))
 
     def limit_append(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
         """Return an append with the size limit of its key's policy, and any other operation unchanged."""
@@ -163,6 +201,14 @@ class PolicyEnforcer:
         operations = [(key, replace(operation, request_id=None))]
         outcome = await self._transact(replace(request, operations=operations, idempotency_key=idempotency_key))
         return Unknown(request.needed, 0, (), None, is_id_reused=True) if isinstance(outcome, TxnKeyReused) else outcome
+
+
+def _is_in_own_range(operation: AtomicOperation, number: str) -> bool:
+    """Return True if an increment of this number respects the minimum and the maximum that its caller gave."""
+    action = operation.action
+    assert isinstance(action, AddAction)
+    total = int(number) + int(action.by)
+    return int(action.minimum or total) <= total <= int(action.maximum or total)
 
 
 def _operation_of(request: WriteRequest) -> AtomicOperation:

@@ -8,6 +8,7 @@ before its first write.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 
 from kvstore.cluster.coordination.reading.listing import ReadFunction
 from kvstore.cluster.coordination.services import NodeServices
@@ -26,10 +27,34 @@ REFRESH_INTERVAL_S = 10.0
 RETRY_S = 0.25
 FIRST_RETRY_S = 0.02
 READ_TIMEOUT_S = 2.0
+CLEANUP_KEYS_MAX = 10_000
+"""The limit only bounds memory use."""
 
 
 class TooManyPolicies(Exception):
     pass
+
+
+class CleanupRequests:
+    """The histories that cleaner.py should look at soon. After a crash, its regular sweep finds them."""
+
+    def __init__(self) -> None:
+        self._keys: dict[bytes, None] = {}
+        self._prefixes: dict[bytes, None] = {}
+        self.has_work = asyncio.Event()
+
+    def add(self, keys: Iterable[bytes] = (), prefixes: Iterable[bytes] = ()) -> None:
+        if len(self._keys) < CLEANUP_KEYS_MAX:
+            self._keys |= dict.fromkeys(keys)
+        self._prefixes |= dict.fromkeys(prefixes)
+        self.has_work.set()
+
+    def take(self) -> tuple[list[bytes], list[bytes]]:
+        """Return the requested keys and prefixes, and forget them."""
+        taken = list(self._keys), list(self._prefixes)
+        self._keys, self._prefixes = {}, {}
+        self.has_work.clear()
+        return taken
 
 
 class Policies:
@@ -38,6 +63,7 @@ class Policies:
         self._read = read
         self._register = register
         self._version = 0
+        self.cleanup = CleanupRequests()
         self._saved = services.engine.metadata.get(SAVED_POLICIES)
         self.table = PolicyTable.decode(self._saved)
         self.prefixes: tuple[bytes, ...] = ()
@@ -98,6 +124,7 @@ class Policies:
         stored = PolicyTable.decode((await self._register.change(apply, timeout_s)).value)
         if stored.by_prefix.get(prefix) != policy:
             raise TooManyPolicies
+        self.cleanup.add(prefixes=[prefix])
         return had_policy
 
     async def announce(self, timeout_s: float) -> tuple[str, ...]:

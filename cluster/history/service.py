@@ -1,58 +1,41 @@
-"""Reads the history of keys, compares it with their state at an earlier time, and removes entries."""
+"""Reads the history of keys, compares it with their state at an earlier time, and erases it."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import partial
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.history.cleaner import HistoryCleaner
+from kvstore.cluster.history.internal_keys import InternalKeys
 from kvstore.cluster.history.policies import Policies
-from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
-from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, RegisterError
-from kvstore.cluster.model.requests import (
-    ALWAYS,
-    Condition,
-    ConditionKind,
-    Conflict,
-    ListOk,
-    ListOutcome,
-    ListRequest,
-    ReadOk,
-    ReadRequest,
-    WriteOk,
-    WriteRequest,
-)
-from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.cluster.model.requests import ListOutcome, ListRequest
+from kvstore.cluster.model.timeline import RollbackStep, Timeline, may_have_changed_unrecorded
 from kvstore.storage.record import Record
 
 PAGE_BYTES = 4 << 20
 """A page of entries ends after this many bytes of values."""
-PAGE_KEYS = 256
+PAGE_CHANGES = 1_000
+"""A page of changes ends with the key that takes it to this length."""
 READS_AT_ONCE = 16
-SWEEP_EVERY_S = 3_600.0
-SWEEP_TIMEOUT_S = 10.0
 
 
-class RollbackStep(NamedTuple):
-    """A key whose state differs from that at an earlier time."""
-
-    key: bytes
-    version: int | None
-    """The key's current version, or None if it is absent."""
-    action: str
-    """`put` or `delete`, or `unknown` if the history does not reach back that far."""
-    entry: Entry | None = None
+class ChangesPage(NamedTuple):
+    changes: list[tuple[bytes, Entry]]
+    after: bytes | None
 
 
 class HistoryService:
-    """All methods raise RegisterError if too few replicas reply."""
+    """All methods raise RegisterError if too few replicas reply.
+
+    The methods for a prefix return one page, and the `after` of the next page if there is one. Those that read return
+    None if no key under the prefix has a policy or a history.
+    """
 
     def __init__(
         self,
@@ -61,11 +44,13 @@ class HistoryService:
         coordinator: Coordinator,
         page: Callable[[ListRequest], Awaitable[ListOutcome]],
     ) -> None:
-        self._services = services
         self._policies = policies
-        self._coordinator = coordinator
-        self._page = page
-        self._now_ms = services.context.ballots.now_ms
+        self._keys = InternalKeys(services, coordinator, page)
+        self._now_s = services.context.clock.monotonic_s
+        self.now_ms = services.context.ballots.now_ms
+        self._cleaner = HistoryCleaner(services, policies, self._keys)
+        self.run = self._cleaner.run
+        self.sweep = self._cleaner.sweep
 
     async def entries(
         self, key: bytes, below: int, version: int | None, limit: int, timeout_s: float
@@ -74,133 +59,154 @@ class HistoryService:
 
         A `below` of 0 starts at the newest entry. Return None if the key has no policy and no history.
         """
-        current = await self._read(key, timeout_s)  # A history that is read later is at least as new.
-        record = await self._read(history_key(key), timeout_s)
-        history = History.decode(key, record.value if record else None)
-        policy = self._policies.table.policy_of(key)
-        if not history.entries and not policy.keep_versions:
+        current = await self._keys.read(key, timeout_s)  # A history that is read later is at least as new.
+        history, _ = await self._keys.read_history(key, timeout_s)
+        if not history.entries and not self._policies.table.policy_of(key).keep_versions:
             return None
-        history, values = history.including(current)
+        timeline = await self._timeline(history, current, timeout_s)
         page: list[Entry] = []
         size = 0
-        for entry in history.trimmed(policy, self._now_ms()).entries:
+        for entry in timeline.entries:
             if (below and entry.version >= below) or version not in (None, entry.version):
                 continue
             if len(page) >= limit or size >= PAGE_BYTES:
                 return page, page[-1].version
-            unsaved = values.get(history.value_key(entry)) if values else None
-            found = replace(entry, value=unsaved) if unsaved else await self._with_value(history, entry, timeout_s)
-            if found is not None:
-                page.append(found)
+            if (value := await self._value_of(timeline, entry, timeout_s)) is not None or entry.size is None:
+                page.append(replace(entry, value=value))
                 size += entry.size or 0
         return page, 0
+
+    async def is_owned(self, key: bytes, timeout_s: float) -> bool:
+        """Return True if a live registration or Consul session owns the key."""
+        current = await self._keys.read(key, timeout_s)
+        history, _ = await self._keys.read_history(key, timeout_s)
+        return (await self._timeline(history, current, timeout_s, history.last_ms)).is_owned
+
+    def is_covered(self, prefix: bytes, at_ms: int) -> bool:
+        """Return True if the history knows every change under the prefix since this time."""
+        return self._policies.table.coverage_of(prefix).knows_all_since(at_ms, self.now_ms())
+
+    async def changes(self, prefix: bytes, since_ms: int, after: bytes, timeout_s: float) -> ChangesPage | None:
+        """List the entries from `since_ms` on, without their large values."""
+        if (listed := await self._histories(prefix, after, timeout_s)) is None:
+            return None
+        histories, last = listed
+        changes: list[tuple[bytes, Entry]] = []
+        for history in histories:
+            if history.last_ms >= since_ms:
+                timeline = await self._timeline(history, None, timeout_s, since_ms - 1)
+                changes += [(history.key, entry) for entry in timeline.entries if entry.time_ms >= since_ms]
+                if len(changes) >= PAGE_CHANGES:
+                    return ChangesPage(changes, _cursor_of(history))
+        return ChangesPage(changes, last)
 
     async def plan_rollback(
         self, prefix: bytes, at_ms: int, after: bytes, timeout_s: float
     ) -> tuple[list[RollbackStep], bytes | None] | None:
-        """Return a page of the steps that bring a prefix back to its state at `at_ms`, and the next `after` if any.
+        """Return the steps that bring a prefix back to its state at `at_ms`."""
+        if (listed := await self._histories(prefix, after, timeout_s)) is None:
+            return None
+        histories, last = listed
+        if self._policies.table.may_miss_changes_under(prefix, at_ms, self.now_ms()):
+            histories, last = await self._with_unrecorded(histories, last, prefix, at_ms, after, timeout_s)
+        steps: list[RollbackStep] = []
+        for first in range(0, len(histories), READS_AT_ONCE):
+            group = histories[first : first + READS_AT_ONCE]
+            steps += filter(None, await asyncio.gather(*(self._step(each, at_ms, timeout_s) for each in group)))
+            if sum(step.entry.size or 0 for step in steps if step.entry) >= PAGE_BYTES:
+                return steps, _cursor_of(group[-1])
+        return steps, last
 
-        Return None if no key under the prefix has a policy or a history.
+    async def erase(self, key: bytes, timeout_s: float) -> int:
+        """Erase the history of a key, and return the number of its entries.
+
+        Only the head competes with the key's writers. Repeating an interrupted call deletes what has remained.
         """
-        found = await self._list(history_prefix(prefix), HISTORY_PREFIX + after if after else None, timeout_s)
+        while True:
+            history, version = await self._keys.read_history(key, timeout_s)
+            erased = history.erased().encode()
+            if not history.entries or await self._keys.write(history_key(key), erased, version, timeout_s):
+                break
+        count = len((await self._timeline(history, None, timeout_s)).entries)
+        await self._cleaner.clean(key, timeout_s, READS_AT_ONCE)
+        return count
+
+    async def erase_prefix(self, prefix: bytes, after: bytes, timeout_s: float) -> tuple[int, bytes | None]:
+        """Erase histories for up to a quarter of the timeout, and return the number of their entries."""
+        until_s = self._now_s() + timeout_s / 4
+        histories, last = await self._histories(prefix, after, timeout_s) or ([], None)
+        histories = [history for history in histories if history.entries or history.has_leftovers]
+        count = 0
+        for first in range(0, len(histories), READS_AT_ONCE):
+            group = histories[first : first + READS_AT_ONCE]
+            count += sum(await asyncio.gather(*(self.erase(history.key, timeout_s) for history in group)))
+            if self._now_s() >= until_s:
+                return count, _cursor_of(group[-1])
+        return count, last
+
+    async def _histories(
+        self, prefix: bytes, after: bytes, timeout_s: float
+    ) -> tuple[list[History], bytes | None] | None:
+        found = await self._keys.page(history_prefix(prefix), HISTORY_PREFIX + after if after else None, timeout_s)
         if not (after or found.entries or found.next_after or self._policies.table.has_history_under(prefix)):
             return None
-        steps: list[RollbackStep] = []
-        for first in range(0, len(found.entries), READS_AT_ONCE):
-            rows = found.entries[first : first + READS_AT_ONCE]
-            histories = [History.decode(b"", row.value) for row in rows]
-            planning = [
-                self._step(history, at_ms, timeout_s) for history in histories if history.key.startswith(prefix)
-            ]
-            for step in await asyncio.gather(*planning):
-                steps += [step] if step else []
-            if sum(step.entry.size or 0 for step in steps if step.entry) >= PAGE_BYTES:
-                return steps, rows[-1].key.removeprefix(HISTORY_PREFIX)
-        return steps, found.next_after and found.next_after.removeprefix(HISTORY_PREFIX)
+        histories = (History.decode(b"", row.value) for row in found.entries)
+        last = found.next_after and found.next_after.removeprefix(HISTORY_PREFIX)
+        return [history for history in histories if history.key.startswith(prefix)], last
+
+    async def _with_unrecorded(
+        self,
+        histories: Sequence[History],
+        last: bytes | None,
+        prefix: bytes,
+        at_ms: int,
+        after: bytes,
+        timeout_s: float,
+    ) -> tuple[list[History], bytes | None]:
+        """Add an empty history for each key of the page that has none, and may have changed without a record."""
+        found = await self._keys.page(prefix, after or None, timeout_s, values=False, start=b"\1")
+        last = min(filter(None, (last, found.next_after)), default=None)
+        known = {history.key for history in histories}
+        extended = [history for history in histories if last is None or _cursor_of(history) <= last]
+        for row in found.entries:
+            coverage = self._policies.table.coverage_of(row.key)
+            is_candidate = row.key not in known and (last is None or row.key <= last)
+            if is_candidate and may_have_changed_unrecorded(row.version, coverage, at_ms, self.now_ms()):
+                # The history of a very long key has another name, and may be in another page.
+                is_short = _cursor_of(History(row.key)) == row.key
+                if is_short or not (await self._keys.read_history(row.key, timeout_s))[1]:
+                    extended.append(History(row.key))
+        return sorted(extended, key=_cursor_of), last
 
     async def _step(self, history: History, at_ms: int, timeout_s: float) -> RollbackStep | None:
-        if history.entries[0].time_ms <= at_ms:
+        coverage = self._policies.table.coverage_of(history.key)
+        if history.entries and history.last_ms <= at_ms and coverage.covers(history.last_ms, self.now_ms()):
             return None
-        key = history.key
-        current = await self._read(key, timeout_s)
-        version = current.version if current is not None and current.value is not None else None
-        history = history.trimmed(self._policies.table.policy_of(key), self._now_ms())
-        needed = history.rollback_to(at_ms, current, self._now_ms())
-        if not isinstance(needed, Entry):
-            return needed and RollbackStep(key, version, needed)
-        entry = await self._with_value(history, needed, timeout_s)
-        return RollbackStep(key, version, "unknown" if entry is None else "put", entry)
+        timeline = await self._timeline(history, await self._keys.read(history.key, timeout_s), timeout_s, at_ms)
+        step = timeline.step_to(at_ms, has_one_clock=False)
+        if step is None or step.entry is None:
+            return step
+        return timeline.settled(step, await self._value_of(timeline, step.entry, timeout_s))
 
-    async def remove(self, key: bytes, keep: Callable[[History], History], timeout_s: float) -> int:
-        """Remove the entries of a key that `keep` leaves out, and return their number.
+    async def _timeline(self, history: History, current: Record | None, timeout_s: float, at_ms: int = -1) -> Timeline:
+        """Read the pages that reach back to `at_ms`, which by default are all."""
+        names = [*map(history.page_key, history.pages_back_to(at_ms))]
+        pages: list[bytes | None] = []
+        for first in range(0, len(names), READS_AT_ONCE):
+            reads = (self._keys.read(name, timeout_s) for name in names[first : first + READS_AT_ONCE])
+            pages += [record.value if record else None for record in await asyncio.gather(*reads)]
+        return Timeline(history, pages, current, self._policies.table.coverage_of(history.key), self.now_ms())
 
-        The values go first, so that repeating an interrupted call finds all that remain.
-        """
-        name = history_key(key)
-        while (record := await self._read(name, timeout_s)) is not None and record.value is not None:
-            history = History.decode(key, record.value)
-            if (kept := keep(history)) == history:
-                break
-            writes = history.writes_to_keep(kept)
-            value = writes.pop(name)
-            await for_each_concurrently(list(writes), partial(self._delete, timeout_s), READS_AT_ONCE)
-            if await self._write(name, value, Condition(ConditionKind.IF_VERSION, record.version), timeout_s):
-                return len(history.entries) - len(kept.entries)
-        return 0
-
-    async def run(self) -> None:
-        """Regularly remove the old entries of keys that are no longer written. The lowest live member does this."""
-        is_alive = self._services.context.transport.is_alive
-        while True:
-            await asyncio.sleep(SWEEP_EVERY_S)
-            is_lowest = not any(
-                is_alive(other) for other in self._services.topology().by_node_id if other < self._services.node_id
-            )
-            if is_lowest and self._policies.table.by_prefix:
-                with suppress(RegisterError):
-                    await self.sweep()
-
-    async def sweep(self) -> None:
-        def trimmed(history: History) -> History:
-            return history.trimmed(self._policies.table.policy_of(history.key), self._now_ms())
-
-        after: bytes | None = HISTORY_PREFIX
-        while after is not None:
-            found = await self._list(HISTORY_PREFIX, after, SWEEP_TIMEOUT_S)
-            for row in found.entries:
-                if trimmed(history := History.decode(b"", row.value)) != history:
-                    await self.remove(history.key, trimmed, SWEEP_TIMEOUT_S)
-            after = found.next_after
-
-    async def _with_value(self, history: History, entry: Entry, timeout_s: float) -> Entry | None:
-        """Return the entry with its value, or None if the entry has been removed in the meantime."""
+    async def _value_of(self, timeline: Timeline, entry: Entry, timeout_s: float) -> bytes | None:
+        """Return an entry's value, or None for a deletion and for an entry that was removed in the meantime."""
         if not entry.has_value_key:
-            return entry
-        record = await self._read(history.value_key(entry), timeout_s)
-        return None if record is None or record.value is None else replace(entry, value=record.value)
+            return entry.value
+        name = timeline.history.value_key(entry)
+        if name in timeline.unsaved:
+            return timeline.unsaved[name]
+        record = await self._keys.read(name, timeout_s)
+        return record.value if record else None
 
-    async def _read(self, key: bytes, timeout_s: float) -> Record | None:
-        found = await self._coordinator.read(ReadRequest(key, Level.STRONG, self._majority, timeout_s))
-        if not isinstance(found, ReadOk):
-            raise NotChanged(found)
-        return found.record
 
-    async def _list(self, prefix: bytes, after: bytes | None, timeout_s: float) -> ListOk:
-        found = await self._page(ListRequest(prefix, after, PAGE_KEYS, True, Level.STRONG, self._majority, timeout_s))
-        if not isinstance(found, ListOk):
-            raise NotChanged(found)
-        return found
-
-    async def _delete(self, timeout_s: float, key: bytes) -> None:
-        await self._write(key, None, ALWAYS, timeout_s)
-
-    async def _write(self, key: bytes, value: bytes | None, condition: Condition, timeout_s: float) -> bool:
-        request = WriteRequest(key, value, "", Level.STRONG, self._majority, timeout_s, condition)
-        outcome = await self._coordinator.write(request)
-        if not isinstance(outcome, WriteOk | Conflict):
-            raise MayBeChanged(outcome)
-        return isinstance(outcome, WriteOk)
-
-    @property
-    def _majority(self) -> int:
-        return self._services.topology().majority
+def _cursor_of(history: History) -> bytes:
+    return history_key(history.key).removeprefix(HISTORY_PREFIX)

@@ -1,30 +1,71 @@
 """The stored history of a key, and the pure functions with which the cluster and the file store change it.
 
-One internal key lists the entries of an application key. A small value is stored in its entry, and a larger one has an
-internal key of its own, so that a change does not rewrite the older values.
+One internal key, the *head*, lists the newest entries of an application key. Older entries move to *pages*, and a large
+value has an internal key of its own. Neither is ever rewritten, so the cost of a change does not grow with the history.
+
+A change only forgets the entries that exceed the limits. Their pages and values are *leftovers*, which the store
+deletes afterwards. timeline.py reads a history.
+
+Release 0.2 ignores the fields that it does not know, and drops them when it writes a head.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from enum import IntEnum
 from hashlib import blake2b
-from typing import Literal
+from typing import NamedTuple
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
+from kvstore.cluster.model.coverage import FOREVER, Coverage, Period
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.policies import POLICIES_KEY, Policy
-from kvstore.storage.ballot import unix_ms_of
+from kvstore.cluster.model.policies import POLICIES_KEY
+from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 
 HISTORY_PREFIX = REGISTER_PREFIX + b"history/"
 VALUE_PREFIX = REGISTER_PREFIX + b"history-value/"
 POLICY_AND_HISTORY_KEYS = (POLICIES_KEY, HISTORY_PREFIX, VALUE_PREFIX)
 INLINE_BYTES_MAX = 512
+HEAD_ENTRIES_MAX = 24
+"""A head with more entries moves the older ones to a page. The common limit of 20 versions needs no pages."""
+HEAD_ENTRIES_MIN = 8
+"""How many entries then stay in the head."""
+PAGE_ENTRIES_MAX = 32
+"""Only the long heads of release 0.2 fill a page this far. They shrink by one page with each change."""
+DELETES_PER_CHANGE_MAX = 2
+"""How many old values a change deletes by itself, which is enough for a history that stays at its limit."""
+SPANS_MAX = 8
+"""The number of spans that a head remembers. Repeating a rollback needs only one."""
+EXPIRY_TOLERANCE_MS = 1_000
+"""Expiry times that differ by no more than this count as equal, because a rollback can only send a relative TTL."""
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
 
 Writes = dict[bytes, bytes | None]
 """The new values of internal keys. None deletes the key."""
+
+
+class Author(NamedTuple):
+    """Who makes a change."""
+
+    token: str | None
+    is_registration: bool = False
+
+
+class Before(IntEnum):
+    """What the key held just before an entry, which says how far the previous entry can be trusted."""
+
+    OLDER_RELEASE = 0
+    """Release 0.2 wrote the entry, and did not record this."""
+    PREVIOUS = 1
+    """The very version of the previous entry."""
+    SAME_VALUE = 2
+    """The value of the previous entry under another version, as after a restore."""
+    ABSENT = 3
+    UNKNOWN = 4
 
 
 class Entry(Struct, frozen=True, array_like=True):
@@ -41,98 +82,285 @@ class Entry(Struct, frozen=True, array_like=True):
     content_type: str = ""
     expires_at_ms: int = 0
     digest: bytes = b""
+    before: Before = Before.OLDER_RELEASE
+    tombstone_ms: int = 0
+    """The time of the tombstone that the change replaced, if there was one."""
+    is_registration: bool = False
+
+    @classmethod
+    def of(cls, record: Record, time_ms: int, author: Author | None = None) -> Entry:
+        token, is_registration = author or Author(None)
+        if (value := record.value) is None:
+            return cls(record.version, time_ms, token)
+        inline = value if len(value) <= INLINE_BYTES_MAX else None
+        details = record.content_type, record.expires_at_ms, _digest(record)
+        is_registration = is_registration and bool(record.expires_at_ms)
+        return cls(record.version, time_ms, token, len(value), inline, *details, is_registration=is_registration)
 
     @property
     def has_value_key(self) -> bool:
         return self.size is not None and self.size > INLINE_BYTES_MAX
 
-    def has_value_at(self, time_ms: int) -> bool:
-        return self.size is not None and not 0 < self.expires_at_ms <= time_ms
+    @property
+    def absent_since_ms(self) -> int:
+        """The time from which the key has no value, unless it changes again."""
+        return self.time_ms if self.size is None else self.expires_at_ms or FOREVER
 
-    def describes(self, record: Record | None) -> bool:
-        """Return True if the record has this entry's value. Versions do not tell, because a restore changes them."""
-        if record is None or record.value is None:
-            return self.size is None or bool(self.expires_at_ms)
-        return record.version == self.version or _digest(record) == self.digest
+    def is_restorable(self, now_ms: int) -> bool:
+        """Return True if a rollback to this entry gives the key a value. Only a registration itself writes its key."""
+        return self.size is not None and not 0 < self.expires_at_ms <= now_ms and not self.is_registration
+
+    def has_state_of(self, other: Entry) -> bool:
+        is_same_expiry = abs(self.expires_at_ms - other.expires_at_ms) <= EXPIRY_TOLERANCE_MS
+        return self.digest == other.digest and is_same_expiry
+
+
+class Span(Struct, frozen=True, array_like=True):
+    """The time between an entry and the next one, with what the next one says about it."""
+
+    since_ms: int
+    until_ms: int
+    before: Before
+    tombstone_ms: int
+    is_first: bool = False
+    """True for the time before the key's first entry."""
+
+
+class Page(Struct, frozen=True, array_like=True):
+    """Describes some consecutive entries that are stored under History.page_key()."""
+
+    newest: int
+    oldest: int
+    """The lowest version in the page."""
+    length: int
+    replaced_ms: int
+    """The time of the entry that follows the page."""
 
 
 class History(Struct, frozen=True, array_like=True):
+    """The head of a history. If all entries are gone, it holds a placeholder, because release 0.2 expects an entry."""
+
     key: bytes
     entries: tuple[Entry, ...] = ()
-    """The entries, newest first."""
+    """The newest entries, newest first."""
     is_complete: bool = True
-    """True if the key is known to have had no value before the oldest entry."""
+    """True if the head has all entries since `since_ms`."""
+    count: int | None = None
+    """How many of the entries in the head and the pages are within the limit on versions. None means all of them."""
+    pages: tuple[Page, ...] = ()
+    pages_are_complete: bool = False
+    """True if the head and the pages together have all entries since `since_ms`."""
+    since_ms: int = 0
+    """The time of the last entry that was erased. Nothing is known about the key before that."""
+    unchanged: tuple[Span, ...] = ()
+    """The spans of removed entries that had the state of the newest one. A repeated rollback needs them."""
+    has_leftovers: bool = False
 
     @classmethod
     def decode(cls, key: bytes, value: bytes | None) -> History:
-        return msgpack.decode(value, type=cls) if value else cls(key)
+        history = msgpack.decode(value, type=cls) if value else cls(key)
+        return replace(history, entries=()) if history.count == 0 else history
+
+    def encode(self) -> bytes:
+        # The version is below that of any record, so release 0.2 shows the key's current value above the placeholder.
+        return msgpack.encode(
+            self if self.entries else replace(self, entries=(Entry(1, self.since_ms, None),), count=0)
+        )
 
     @property
     def value_prefix(self) -> bytes:
+        """The prefix of the pages and the values, whose names go on with a version."""
         return b"%b%b/" % (VALUE_PREFIX, _hash(self.key))
 
     def value_key(self, entry: Entry) -> bytes:
         return b"%b%016x" % (self.value_prefix, entry.version)
 
+    def page_key(self, page: Page) -> bytes:
+        return b"%b%016x-page" % (self.value_prefix, page.newest)
+
+    @property
+    def leftovers_end(self) -> bytes:
+        """The names from `value_prefix` up to this one are leftovers."""
+        versions = [*(entry.version for entry in self.entries), *(page.oldest for page in self.pages)]
+        return self.value_prefix + (b"%016x" % min(versions) if versions else b"~")
+
+    def before(self, record: Record | None) -> tuple[Before, int]:
+        """Return how a record relates to the newest entry, and its time if it is a tombstone."""
+        newest = self.entries[0] if self.entries else None
+        if newest is not None and record is not None and record.version == newest.version:
+            return Before.PREVIOUS, 0
+        if record is None or record.value is None:
+            return Before.ABSENT, 0 if record is None or record.version == NONE else unix_ms_of(record.version)
+        is_same = newest is not None and newest.has_state_of(Entry.of(record, 0))
+        return Before.SAME_VALUE if is_same else Before.UNKNOWN, 0
+
     def including(self, current: Record | None) -> tuple[History, Writes]:
-        """Add an entry for the key's current record if it has none, as when the record is older than the policy."""
-        if self.entries[0].describes(current) if self.entries else current is None or current.value is None:
+        """Add an entry for the key's current value if it has none, as when the value is older than the policy."""
+        if current is None or self.before(current)[0] is not Before.UNKNOWN:
             return self, {}
-        newest = self.entries[0].version if self.entries else 0
-        if current is None or current.version <= newest:
+        if current.version <= (self.entries[0].version if self.entries else NONE):
             return self, {}
-        history = History(self.key, self.entries, self.is_complete and bool(self.entries))
-        return history.with_entry(current, None, unix_ms_of(current.version))
+        entry = replace(Entry.of(current, max(unix_ms_of(current.version), self.last_ms)), before=Before.UNKNOWN)
+        return self._with_newest(entry), self.value_writes(entry, current)
 
-    def record_change(
-        self, before: Record | None, after: Record, token: str | None, policy: Policy, now_ms: int
-    ) -> Writes:
-        """Return the writes that must be applied atomically with a change of the key from `before` to `after`."""
-        history, earlier = self.including(before)
-        history, newest = history.with_entry(after, token, now_ms)
-        added = earlier | newest
-        changes = history.writes_to_keep(history.trimmed(policy, now_ms))
-        return {key: value for key, value in (added | changes).items() if value is not None or key not in added}
+    @property
+    def last_ms(self) -> int:
+        """The lowest time that the next entry may have."""
+        return self.entries[0].time_ms if self.entries else self.since_ms
 
-    def with_entry(self, record: Record, token: str | None, time_ms: int) -> tuple[History, Writes]:
-        time_ms = max(time_ms, self.entries[0].time_ms) if self.entries else time_ms
-        entry = Entry(record.version, time_ms, token)
-        if (value := record.value) is not None:
-            inline = value if len(value) <= INLINE_BYTES_MAX else None
-            details = record.content_type, record.expires_at_ms, _digest(record)
-            entry = Entry(record.version, time_ms, token, len(value), inline, *details)
-        history = History(self.key, (entry, *self.entries), self.is_complete)
-        return history, {self.value_key(entry): value} if entry.has_value_key else {}
+    def value_writes(self, entry: Entry, record: Record) -> Writes:
+        return {self.value_key(entry): record.value} if entry.has_value_key else {}
 
-    def trimmed(self, policy: Policy, now_ms: int) -> History:
-        """Return the history without the entries that the policy no longer keeps. Without a policy, all are kept."""
-        count = policy.keep_versions or len(self.entries)
-        if policy.keep_for_ms and self.entries:
-            oldest_ms = now_ms - policy.keep_for_ms
-            recent = sum(entry.time_ms > oldest_ms for entry in self.entries)
-            count = min(count, recent + 1) if recent or self.entries[0].has_value_at(oldest_ms) else 0
-        return self if count >= len(self.entries) else History(self.key, self.entries[:count], False)
+    def prepare_change(
+        self, before: Record | None, after: Record, author: Author | None
+    ) -> tuple[PreparedChange | None, Writes]:
+        """Return a change without its time, and the writes of its large values. A delete of an absent key is none."""
+        if after.value is None and (before is None or before.value is None):
+            return None, {}
+        history, writes = self.including(before)
+        relation, tombstone_ms = history.before(before)
+        entry = replace(Entry.of(after, 0, author), before=relation, tombstone_ms=tombstone_ms)
+        writes |= self.value_writes(entry, after)
+        return PreparedChange(history, entry, frozenset(writes)), writes
 
-    def writes_to_keep(self, kept: History) -> Writes:
-        """Return the writes that replace this history with `kept`, which has its newest entries or none."""
-        dropped = [self.value_key(entry) for entry in self.entries[len(kept.entries) :] if entry.has_value_key]
-        return {**dict.fromkeys(dropped), history_key(self.key): msgpack.encode(kept) if kept.entries else None}
+    def _with_newest(self, entry: Entry) -> History:
+        is_same = bool(self.entries) and (entry.digest, entry.expires_at_ms) == (
+            self.entries[0].digest,
+            self.entries[0].expires_at_ms,
+        )
+        count = self.count + 1 if self.count else self.stored_count + 1
+        return replace(self, entries=(entry, *self.entries), count=count, unchanged=self.unchanged if is_same else ())
 
-    def entry_at(self, time_ms: int) -> Entry | None:
-        """Return the entry that was current at this time, or None if all entries are newer."""
-        return next((entry for entry in self.entries if entry.time_ms <= time_ms), None)
+    @property
+    def stored_count(self) -> int:
+        return len(self.entries) + sum(page.length for page in self.pages)
 
-    def rollback_to(
-        self, time_ms: int, current: Record | None, now_ms: int
-    ) -> Entry | Literal["delete", "unknown"] | None:
-        """Return the entry to write or the other action that restores the key's state at this time, if it differs."""
-        entry = self.entry_at(time_ms)
-        exists = current is not None and current.value is not None
-        if entry is None and not self.is_complete:
-            return "unknown"
-        if entry is None or not entry.has_value_at(now_ms):
-            return "delete" if exists else None
-        return None if exists and entry.describes(current) else entry
+    def trimmed(self, coverage: Coverage, now_ms: int) -> History:
+        """Return the head without the entries and the whole pages that have exceeded a limit, or itself if none has."""
+        if not self.entries:
+            return self
+        count = min(self.count or self.stored_count, coverage.keep_versions or FOREVER)
+        if (kept := min(count, count_within_limits(self.entries, coverage, now_ms))) < len(self.entries):
+            return self._without_oldest(kept, now_ms)
+        position = len(self.entries)
+        forgotten_ms = coverage.forgotten_ms(now_ms)
+        for index, page in enumerate(self.pages):
+            # The first entry beyond the count stays, because a rollback to it may just have pushed it out.
+            if position > count or page.replaced_ms <= forgotten_ms:
+                pages = self.pages[:index]
+                count = min(count, position)
+                return replace(self, count=count, pages=pages, pages_are_complete=False, has_leftovers=True)
+            position += page.length
+        return self if count == (self.count or self.stored_count) else replace(self, count=count)
+
+    def _without_oldest(self, kept: int, now_ms: int) -> History:
+        entries = self.entries
+        has_leftovers = self.has_leftovers or bool(self.pages) or any(each.has_value_key for each in entries[kept:])
+        if not kept:
+            return History(self.key, since_ms=self.last_ms, has_leftovers=has_leftovers)
+        newest = entries[0]
+        spans = [
+            span_before(entries[index - 1], entry.time_ms)
+            for index, entry in enumerate(entries[kept:], kept)
+            if (entry.has_state_of(newest) if entry.is_restorable(now_ms) else newest.size is None)
+        ]
+        if self.is_complete and newest.size is None:
+            spans.append(span_before(entries[-1], self.since_ms, is_first=True))
+        unchanged = (*spans, *self.unchanged)[:SPANS_MAX]
+        return History(self.key, entries[:kept], False, kept, (), False, self.since_ms, unchanged, has_leftovers)
+
+    def erased(self) -> History:
+        """Return the head that remembers only that there was a history until now."""
+        return History(self.key, since_ms=self.last_ms, has_leftovers=True)
+
+    def is_needed(self, coverage: Coverage, now_ms: int) -> bool:
+        """Return False if the head has no entries, and a rollback does not need to know of its erasure."""
+        is_marker = bool(coverage.keep_versions) and self.since_ms > max(coverage.forgotten_ms(now_ms), 0)
+        return bool(self.entries) or is_marker
+
+    def cleaned(self) -> History:
+        return replace(self, has_leftovers=False)
+
+    def pages_back_to(self, at_ms: int) -> list[Page]:
+        """Return the pages that can hold the entry of this time or a later one."""
+        return [page for page in self.pages if page.replaced_ms > at_ms]
+
+    def with_new_page(self) -> tuple[History, Writes]:
+        """Move the oldest entries of a long head to a page."""
+        if len(self.entries) <= HEAD_ENTRIES_MAX:
+            return self, {}
+        first = max(HEAD_ENTRIES_MIN, len(self.entries) - PAGE_ENTRIES_MAX)
+        moved = self.entries[first:]
+        oldest = min(entry.version for entry in moved)
+        page = Page(moved[0].version, oldest, len(moved), self.entries[first - 1].time_ms)
+        is_whole = self.is_complete or self.pages_are_complete
+        history = replace(
+            self,
+            entries=self.entries[:first],
+            is_complete=False,
+            pages=(page, *self.pages),
+            pages_are_complete=is_whole,
+        )
+        return history, {self.page_key(page): msgpack.encode(moved)}
+
+
+class PreparedChange(NamedTuple):
+    """A change that lacks its time, because all changes of a transaction get the same one."""
+
+    history: History
+    entry: Entry
+    written: frozenset[bytes]
+    """The names of the values that are written with the change."""
+
+    def finish(self, time_ms: int, coverage: Coverage, *, may_page: bool = True) -> tuple[Writes, bool]:
+        """Return the remaining writes, and whether they add leftovers. `time_ms` is at least `history.last_ms`."""
+        full = self.history._with_newest(replace(self.entry, time_ms=time_ms))  # noqa: SLF001
+        had_leftovers = full.has_leftovers
+        history = replace(full, has_leftovers=False).trimmed(coverage, time_ms)
+        dropped = [full.value_key(entry) for entry in full.entries[len(history.entries) :] if entry.has_value_key]
+        writes: Writes = {}
+        if len(dropped) <= DELETES_PER_CHANGE_MAX and not full.pages and self.written.isdisjoint(dropped):
+            writes = dict.fromkeys(dropped)
+            history = replace(history, has_leftovers=False)
+        adds_leftovers = history.has_leftovers
+        history = replace(history, has_leftovers=had_leftovers or adds_leftovers)
+        if may_page:
+            history, page = history.with_new_page()
+            writes |= page
+        return writes | {history_key(history.key): history.encode()}, adds_leftovers
+
+
+def decode_page(value: bytes) -> tuple[Entry, ...]:
+    return msgpack.decode(value, type=tuple[Entry, ...])
+
+
+def span_before(entry: Entry, since_ms: int, *, is_first: bool = False) -> Span:
+    return Span(since_ms, entry.time_ms, entry.before, entry.tombstone_ms, is_first)
+
+
+def count_within_limits(entries: Sequence[Entry], coverage: Coverage, now_ms: int) -> int:
+    """Return how many of the newest entries have never exceeded the limits of their time.
+
+    Past limits count too, so an entry does not return when its policy is relaxed or removed.
+    """
+    count = len(entries)
+    for period in coverage.limits:
+        newer = next((index for index, entry in enumerate(entries) if entry.time_ms < period.until_ms), count)
+        count = min(count, newer + period.keep_versions)
+        if period.keep_for_ms:
+            count = next((index for index in range(newer, count) if _has_aged(entries, index, period, now_ms)), count)
+    return count
+
+
+def _has_aged(entries: Sequence[Entry], index: int, period: Period, now_ms: int) -> bool:
+    """Return True if, within the period, an entry was replaced for too long, or its key was absent for too long."""
+    end_ms = min(period.until_ms, now_ms)
+    replaced_ms = entries[index - 1].time_ms if index else FOREVER
+    if replaced_ms + period.keep_for_ms <= end_ms:
+        return True
+    return period.since_ms < replaced_ms and entries[index].absent_since_ms + period.keep_for_ms <= min(
+        replaced_ms, end_ms
+    )
 
 
 def history_key(key: bytes) -> bytes:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from msgspec import Struct, msgpack
 
+from kvstore.cluster.model.coverage import FOREVER, Coverage, Period
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 
 POLICIES_KEY = REGISTER_PREFIX + b"policies"
 """The internal key that stores the PolicyTable."""
 POLICIES_MAX = 256
 KEEP_VERSIONS_MAX = 1_000
+ENDED_PERIODS_MAX = 256
+"""How many earlier policies the table remembers. A rollback knows less about the time of those that it forgets."""
+_coverage_of = lru_cache(1_024)(Coverage.of)
 CHANGE_RETENTION_MS = 720_000
 """How long the table remembers that a prefix's policy changed, which is longer than any write may be retried."""
 
@@ -34,6 +40,9 @@ class PolicyTable(Struct, frozen=True):
     by_prefix: dict[bytes, Policy] = {}
     changed_ms: dict[bytes, int] = {}
     """When the policy of each prefix was last set or removed, if that was recently."""
+    since_ms: dict[bytes, int] = {}
+    """Since when each prefix has kept history under its current limits. Release 0.2 drops this and the next field."""
+    ended: tuple[Period, ...] = ()
 
     @classmethod
     def decode(cls, value: bytes | None) -> PolicyTable:
@@ -51,6 +60,29 @@ class PolicyTable(Struct, frozen=True):
             limit = policy if policy.value_bytes_max else limit
         return Policy(history.keep_versions, history.keep_for_ms, limit.value_bytes_max)
 
+    def periods(self, key: bytes | None = None) -> list[Period]:
+        """Return the past and present periods of history, of all prefixes or only those of a key."""
+        return [
+            *(period for period in self.ended if key is None or key.startswith(period.prefix)),
+            *(
+                Period(prefix, self._since_ms(prefix), FOREVER, policy.keep_versions, policy.keep_for_ms)
+                for prefix, policy in self.by_prefix.items()
+                if policy.keep_versions and (key is None or key.startswith(prefix))
+            ),
+        ]
+
+    def _since_ms(self, prefix: bytes) -> int:
+        """A policy of release 0.2 whose start is forgotten counts as having always been there."""
+        return self.since_ms.get(prefix, self.changed_ms.get(prefix, -FOREVER))
+
+    def coverage_of(self, key: bytes) -> Coverage:
+        return _coverage_of(tuple(self.periods(key)))
+
+    def may_miss_changes_under(self, prefix: bytes, at_ms: int, now_ms: int) -> bool:
+        """Return True if Coverage.may_miss_changes() can be true for a key with this prefix."""
+        prefixes = {prefix, *(period.prefix for period in self.periods() if period.prefix.startswith(prefix))}
+        return any(self.coverage_of(each).may_miss_changes(at_ms, now_ms) for each in prefixes)
+
     def has_history_under(self, prefix: bytes) -> bool:
         """Return True if the changes of any key with this prefix are recorded."""
         overlapping = (other for other in self.by_prefix if other.startswith(prefix) or prefix.startswith(other))
@@ -61,7 +93,19 @@ class PolicyTable(Struct, frozen=True):
         by_prefix = {other: kept for other, kept in self.by_prefix.items() if other != prefix}
         if policy is not None:
             by_prefix[prefix] = policy
-        return PolicyTable(dict(sorted(by_prefix.items())), self.recent_changes(now_ms) | {prefix: now_ms})
+        since_ms = {other: self._since_ms(other) for other, kept in self.by_prefix.items() if kept.keep_versions}
+        old, new = self.by_prefix.get(prefix, NO_POLICY), policy or NO_POLICY
+        ended = self.ended
+        if (old.keep_versions, old.keep_for_ms) != (new.keep_versions, new.keep_for_ms):
+            began_ms = since_ms.pop(prefix, now_ms)
+            at_ms = max(now_ms, began_ms)
+            if old.keep_versions:
+                period = Period(prefix, began_ms, at_ms, old.keep_versions, old.keep_for_ms, not new.keep_versions)
+                ended = (*ended, period)[-ENDED_PERIODS_MAX:]
+            if new.keep_versions:
+                since_ms[prefix] = at_ms
+        changed_ms = self.recent_changes(now_ms) | {prefix: now_ms}
+        return PolicyTable(dict(sorted(by_prefix.items())), changed_ms, since_ms, ended)
 
     def recent_changes(self, now_ms: int) -> dict[bytes, int]:
         return {prefix: at_ms for prefix, at_ms in self.changed_ms.items() if now_ms < at_ms + CHANGE_RETENTION_MS}

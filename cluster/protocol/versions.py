@@ -33,4 +33,6 @@ LISTING_SNAPSHOT_PROTOCOL = 13
 """The protocol version that adds listings of one moment: marking, sealing and reading a range, and holding writes."""
 POLICY_PROTOCOL = 14
 """The protocol version from which nodes enforce the policies of prefixes and the rate limits of tokens."""
-LATEST_PROTOCOL = POLICY_PROTOCOL
+HISTORY_PAGES_PROTOCOL = 15
+"""The protocol version from which nodes keep the pages of a long history. The version adds no message."""
+LATEST_PROTOCOL = HISTORY_PAGES_PROTOCOL

@@ -3,6 +3,9 @@
 Once a key is locked, its old and new record are known. The attempt then reads the key's history, and locks the internal
 keys that must change. Only the holder of a key adds to its history, so these locks rarely conflict and need no confirm
 phase.
+
+All entries get one time, which is chosen once all keys are locked. Any time therefore lies before the whole transaction
+or after it, and two transactions with a common key have their times in the order of their commits.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
-from kvstore.cluster.model.history import History, history_key
+from kvstore.cluster.model.history import History, PreparedChange, Writes, history_key
 from kvstore.cluster.model.intents import BUSY, TxnAttempt, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation, Evaluated, OperationFailed, SetAction, evaluate
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, NodeOverloaded, ReplicasUnavailable
@@ -25,13 +28,18 @@ Obstacle = ReplicasUnavailable | NodeOverloaded
 
 class HistoryTransaction(Transaction):
     def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
-        self._sizes = defaultdict(int, dict.fromkeys(request.history, 0) | dict(request.stored_sizes))
+        assert request.history is not None
+        self._recording = request.history
+        self._sizes = defaultdict(int, dict.fromkeys(request.history.coverage, 0) | dict(request.stored_sizes))
         super().__init__(replace(request, stored_sizes=self._sizes), attempt, propose, check)
         self._changes: dict[bytes, tuple[Record | None, Record]] = {}
-        """The old and new record of each locked key whose history is not locked yet."""
+        """The old and new record of each locked key whose history has not been read yet."""
+        self._prepared: list[PreparedChange] = []
+        self._conditions: dict[bytes, Condition] = {}
+        """For each head, the condition that it is still as it was read."""
 
     def _evaluate(self, key: bytes, record: Record | None, version: int) -> OperationFailed | None:
-        if version and key in self._request.history:
+        if version and key in self._recording.coverage:
             evaluated = evaluate(self._operations_on(key), record, version)
             assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
             self._changes[key] = record, evaluated.record
@@ -39,40 +47,54 @@ class HistoryTransaction(Transaction):
 
     async def _after_round(self, *, is_last: bool) -> Obstacle | None:
         size = sum(len(record.value or b"") for records in self._changes.values() for record in records if record)
-        if not self._changes or not (is_last or size >= GROUP_BYTES_MAX):
+        if not (is_last or size >= GROUP_BYTES_MAX):
             return None
         changes, self._changes = self._changes, {}
-        reads = await self._propose([(history_key(key), Observe(waits=True)) for key in changes])
-        operations: dict[bytes, AtomicOperation] = {}
+        reads = await self._propose([(history_key(key), Observe(waits=True)) for key in changes]) if changes else ()
+        writes: Writes = {}
         for (key, (before, after)), found in zip(changes.items(), reads, strict=True):
             if not isinstance(found, ReadBackResult):
                 return found if isinstance(found, Obstacle) else BUSY
-            operations |= self._operations_for(key, before, after, found.record)
-        for names in self._in_groups(operations):
-            locks = [(name, WriteIntent(self.attempt, (operations[name],), holds_other_keys=True)) for name in names]
-            outcomes = await self._propose(locks)
+            writes |= self._prepare(key, before, after, found.record)
+        return await self._lock_internal_keys(writes | self._finish() if is_last else writes)
+
+    def _prepare(self, key: bytes, before: Record | None, after: Record, head: Record | None) -> Writes:
+        """Remember a change until its time is known, and return the writes of its large values."""
+        history = History.decode(key, head.value if head else None)
+        change, writes = history.prepare_change(before, after, self._recording.author)
+        if change is not None:
+            self._prepared.append(change)
+            unchanged = Condition(ConditionKind.IF_ABSENT)
+            if head is not None and head.value is not None:
+                unchanged = Condition(ConditionKind.IF_VERSION, head.version)
+            self._conditions[history_key(key)] = unchanged
+        return writes
+
+    def _finish(self) -> Writes:
+        recording = self._recording
+        time_ms = max([recording.now_ms(), *(change.history.last_ms for change in self._prepared)])
+        writes: Writes = {}
+        for change in self._prepared:
+            history = change.history
+            added, has_leftovers = change.finish(time_ms, recording.coverage[history.key], may_page=recording.may_page)
+            if has_leftovers:
+                recording.keys_with_leftovers.add(history.key)
+            if None in added.values():
+                self._sizes.update({history.value_key(entry): entry.size or 0 for entry in history.entries})
+            writes |= added
+        return writes
+
+    async def _lock_internal_keys(self, writes: Writes) -> Obstacle | None:
+        self._sizes.update({name: len(value) for name, value in writes.items() if value is not None})
+        for names in self._in_groups(writes) if writes else ():
+            operations = [
+                AtomicOperation(SetAction(writes[name]), self._conditions.get(name, ALWAYS)) for name in names
+            ]
+            locks = [WriteIntent(self.attempt, (operation,), holds_other_keys=True) for operation in operations]
+            outcomes = await self._propose(list(zip(names, locks, strict=True)))
             for name, outcome in zip(names, outcomes, strict=True):
                 self.intents[name] = self._version_in(outcome)
                 self._locked_bytes += self._sizes[name]
             if not all(self.intents[name] for name in names):
                 return next((outcome for outcome in outcomes if isinstance(outcome, Obstacle)), BUSY)
         return None
-
-    def _operations_for(
-        self, key: bytes, before: Record | None, after: Record, stored: Record | None
-    ) -> dict[bytes, AtomicOperation]:
-        """Return the writes that record a change, on the condition that the key's history is still `stored`."""
-        request = self._request
-        history = History.decode(key, stored.value if stored else None)
-        unchanged = Condition(ConditionKind.IF_ABSENT)
-        if stored is not None and stored.value is not None:
-            unchanged = Condition(ConditionKind.IF_VERSION, stored.version)
-        writes = history.record_change(
-            before, after, request.author, request.history[key], request.operations[0][1].now_ms
-        )
-        dropped = {history.value_key(entry): entry.size or 0 for entry in history.entries if entry.has_value_key}
-        self._sizes.update({name: dropped.get(name, 0) + len(value or b"") for name, value in writes.items()})
-        return {
-            name: AtomicOperation(SetAction(value), unchanged if name == history_key(key) else ALWAYS)
-            for name, value in writes.items()
-        }

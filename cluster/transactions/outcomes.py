@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 
 from msgspec import Struct
 
+from kvstore.cluster.model.coverage import Coverage
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnApplied, TxnOutcome
 from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, SetAction
-from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import (
     InvalidFence,
     NodeOverloaded,
@@ -49,6 +50,19 @@ def in_partition_of(key: bytes, record_key: bytes, partitions: int) -> bytes:
     return key_in_partition(record_key, partition_of(key, partitions), partitions)
 
 
+class Recording(Struct, frozen=True):
+    """What a transaction needs to add its changes to the history of its keys."""
+
+    coverage: Mapping[bytes, Coverage]
+    """The periods of each written key whose changes are recorded."""
+    author: Author | None
+    now_ms: Callable[[], int]
+    may_page: bool
+    """False while a member runs a release that would drop the pages of a history."""
+    keys_with_leftovers: set[bytes] = set()
+    """The transaction adds the keys whose old entries it leaves for the background work to delete."""
+
+
 class TransactionRequest(Struct, frozen=True):
     """A list of operations to apply atomically. Operations on the same key are applied in list order.
 
@@ -72,10 +86,8 @@ class TransactionRequest(Struct, frozen=True):
     """The estimated size of every key's current value. If this is empty, all keys are locked at once."""
     protocol: int = 0
     """The lowest peer protocol that all members need to run these operations."""
-    history: Mapping[bytes, Policy] = {}
-    """The policy of each written key whose changes are recorded."""
-    author: str | None = None
-    """The name of the caller's access token, for the history."""
+    history: Recording | None = None
+    """How to record the changes, if any written key has history."""
 
     def read_only_keys(self) -> set[bytes]:
         """Return the keys that the request only compares or reads. A fencing token is stored on its key."""

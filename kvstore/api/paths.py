@@ -55,6 +55,9 @@ UNKNOWN_PATH_DETAIL = "Nothing is served under this path; see /openapi.json."
 An unknown path and a missing key both have the code `not-found`. Clients of every release tell them apart by this text,
 so it must stay byte for byte.
 """
+REGISTRATION = "KV-Registration"
+"""The request header that marks a write as that of a registered key, which a rollback then leaves alone."""
+CHANGES = "/v1/changes"
 VALUE_LENGTH = "KV-Value-Length"
 """The response header with the size of a value. A proxy may drop Content-Length, and then break off unnoticed."""
 

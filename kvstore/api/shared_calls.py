@@ -28,7 +28,7 @@ The client repeats that read in a separate HTTP request.
 """
 HEADERS = frozenset(
     {"Content-Type", "If-Match", "If-None-Match", "Idempotency-Key", "KV-Turn", "KV-Lock-Token", "KV-New-Token"}
-    | {"traceparent", "tracestate"}
+    | {"KV-Registration", "traceparent", "tracestate"}
 )
 """The headers that an API call may have inside POST /v1/calls. Host and Authorization come from the outer request."""
 PATHS = {

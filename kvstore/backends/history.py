@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from kvstore import values
 from kvstore.backends.store import Store
+from kvstore.cluster.model import ownership
 from kvstore.cluster.model.policies import Policy
-from kvstore.errors import Unsupported
+from kvstore.errors import ConditionFailed, Unsupported
 
 HistoryPage = tuple[list[values.HistoryEntry], str | None]
 """Entries of one key, newest first, and the `before` argument for the next page, which is None after the last page."""
+ChangesPage = tuple[list[values.HistoryChange], str | None]
+"""Changes under a prefix, and the `after` argument for the next page, which is None after the last page."""
 PlanPage = tuple[list[values.RollbackStep], str | None]
 """Steps of a rollback, and the `after` argument for the next page, which is None after the last page."""
 
@@ -25,7 +30,17 @@ class HistoryStore(Protocol):
     async def entries(self, key: str, before: str | None) -> HistoryPage:
         """Return one page of the entries that are older than the version `before`."""
 
-    async def entry(self, key: str, version: str) -> values.HistoryEntry | None: ...
+    async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
+        """Return an entry as a rollback writes it back. Raise owned_key_error() if the key must be left alone."""
+
+    async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
+        """Return one page of the changes from a Unix time on, in the order of the keys and newest first."""
+
+    async def erase_prefix(self, prefix: str, after: str | None) -> tuple[int, str | None]:
+        """Erase the next histories under a prefix. Return the number of their entries, and the next `after` if any."""
+
+    async def is_covered(self, prefix: str, at_ms: int) -> bool:
+        """Return True if the history knows every change under the prefix since a Unix time."""
 
     async def erase(self, key: str) -> int:
         """Remove the history of a key, and return the number of its entries."""
@@ -52,6 +67,19 @@ def history_store_of(store: Store, timeout_s: float | None) -> HistoryStore:
         )
     history: HistoryStore = store.history_store(store.timeout_s if timeout_s is None else timeout_s)
     return history
+
+
+def to_write_back(entry: values.HistoryEntry) -> values.HistoryEntry:
+    """Return an entry without the Consul session that held it, so that a rollback never hands a lock back."""
+    return replace(entry, content_type=ownership.without_holder(entry.content_type))
+
+
+def owned_key_error(key: str) -> ConditionFailed:
+    detail = (
+        f"Key in use: a live registration or Consul session owns {key!r:.80}, so a rollback leaves it alone. "
+        "Nothing was written. Stop the owner first, or write the key with a put."
+    )
+    return ConditionFailed(detail, key=key)
 
 
 def to_public_policy(prefix: str, policy: Policy) -> values.Policy:

@@ -72,6 +72,8 @@ class CallOptions(Struct, frozen=True):
     """True if the call keeps a key alive, so a rate limit must not reject it. A put must repeat the key's value."""
     waits_for_rate_limit: bool = True
     """False if a call for a single key must fail at once when it exceeds a rate limit."""
+    is_registration: bool = False
+    """True if the write belongs to a registered key, which its history then notes."""
 
 
 class ListOptions(Struct, frozen=True):

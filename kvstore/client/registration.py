@@ -200,7 +200,7 @@ class AsyncRegistration:
         was_unconfirmed = self._is_unconfirmed
         self._is_unconfirmed = True
         try:
-            self._version = (await store.write(put, options)).version
+            self._version = (await store.write(put, replace(options, is_registration=True))).version
         except NotApplied:
             self._is_unconfirmed = was_unconfirmed
             raise

@@ -62,6 +62,26 @@ class HistoryEntry(msgspec.Struct, frozen=True):
         return decode_json(self.key, self.value, type)
 
 
+class HistoryChange(msgspec.Struct, frozen=True):
+    """One change of a key without its value, as returned by `prefix_history()`."""
+
+    key: str
+    """The key that was changed."""
+    version: str
+    """The version that the change gave the key. Pass it to `rollback()` to restore that value."""
+    time: datetime
+    """The time of the change, in UTC."""
+    token: str | None
+    """The name of the access token that made the change, as in `HistoryEntry`."""
+    size: int | None
+    """The length of the new value in bytes, or None for a deletion."""
+
+    @property
+    def deleted(self) -> bool:
+        """True if the change deleted the key."""
+        return self.size is None
+
+
 class RollbackStep(msgspec.Struct, frozen=True):
     """The write that returns one key to its state at an earlier time, as returned by `plan_rollback()`."""
 
@@ -70,12 +90,22 @@ class RollbackStep(msgspec.Struct, frozen=True):
     action: Literal["put", "delete", "unknown"]
     """What the key needs: "put" writes the value of `entry`, and "delete" removes a key that did not exist then.
 
-    The action is "unknown" if the key's history does not reach back to that time.
+    The action is "unknown" if the key must be left alone, usually because its state at that time is not known.
     """
     version: str | None
     """The key's current version, or None if the key does not exist. Pass it as `if_match` when you apply the step."""
     entry: HistoryEntry | None = None
     """The entry whose value to write, or None unless `action` is "put"."""
+    ttl: float | None = None
+    """The TTL that gave the value its original expiry time when the plan was made, or None if it never expires."""
+    reason: Literal["owned", "before-policy", "older-release"] | None = None
+    """What is special about the step, if anything.
+
+    With "owned", the action is "unknown" because a live registration or Consul session owns the key. The other two
+    mark a "delete" that rests on an assumption. With "before-policy", the time is before the key's first policy, when
+    it may have had a value that was deleted again. With "older-release", release 0.2 recorded the history, and did not
+    remember whether an earlier one was erased.
+    """
 
 
 class Policy(msgspec.Struct, frozen=True):

@@ -12,14 +12,16 @@ from msgspec import convert
 from kvstore import values
 from kvstore.api.durations import duration_text, parse_duration
 from kvstore.api.error_mapping import rfc3339
-from kvstore.api.paths import HISTORY, POLICIES
+from kvstore.api.paths import CHANGES, HISTORY, POLICIES
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_skipping_older_nodes
-from kvstore.backends.history import HistoryPage, PlanPage
+from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, owned_key_error, to_write_back
 from kvstore.cluster.model.policies import Policy
-from kvstore.errors import NotApplied, NotFound, Unsupported
+from kvstore.errors import KvstoreError, NotApplied, NotFound, Unsupported
+
+_LAST_KEY = "\U0010ffff" * 8
 
 
 class HttpHistory:
@@ -34,25 +36,37 @@ class HttpHistory:
         self._timeout_s = timeout_s
 
     async def entries(self, key: str, before: str | None) -> HistoryPage:
-        return await self._entries(key, {} if before is None else {"before": before})
+        query = {} if before is None else {"before": before}
+        return await self._send("GET", _path(key), query, lambda body: (_entries_of(key, body), body.get("next")))
 
     async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
-        found, _ = await self._entries(key, {"version": version})
-        return found[0] if found else None
-
-    async def _entries(self, key: str, query: Mapping[str, str]) -> HistoryPage:
-        return await self._send(
-            "GET",
-            _path(key),
-            query,
-            lambda body: ([_entry_of(key, item) for item in body["entries"]], body.get("next")),
+        found, is_owned = await self._send(
+            "GET", _path(key), {"version": version}, lambda body: (_entries_of(key, body), body.get("owned"))
         )
+        if found and is_owned:
+            raise owned_key_error(key)
+        return to_write_back(found[0]) if found else None
+
+    async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
+        query = _page_query(prefix, after) | {"since": rfc3339(since_ms)}
+        return await self._send(
+            "GET", CHANGES, query, lambda body: (convert(body["changes"], list[values.HistoryChange]), body.get("next"))
+        )
+
+    async def erase_prefix(self, prefix: str, after: str | None) -> tuple[int, str | None]:
+        return await self._send(
+            "DELETE", HISTORY, _page_query(prefix, after), lambda body: (convert(body["erased"], int), body.get("next"))
+        )
+
+    async def is_covered(self, prefix: str, at_ms: int) -> bool:
+        query = _page_query(prefix, _LAST_KEY) | {"at": rfc3339(at_ms)}  # This skips the plan itself.
+        return await self._send("GET", HISTORY, query, lambda body: body.get("is_covered") is True)
 
     async def erase(self, key: str) -> int:
         return await self._send("DELETE", _path(key), {}, lambda body: convert(body["erased"], int))
 
     async def plan(self, prefix: str, at_ms: int, after: str | None) -> PlanPage:
-        query = {"prefix": prefix, "at": rfc3339(at_ms)} | ({} if after is None else {"after": after})
+        query = _page_query(prefix, after) | {"at": rfc3339(at_ms)}
         return await self._send(
             "GET", HISTORY, query, lambda body: ([*map(_step_of, body["changes"])], body.get("next"))
         )
@@ -77,13 +91,11 @@ class HttpHistory:
     ) -> Result:
         request = Request(method, path, query, JSON if body else {}, body, lasting_code=OLDER_MEMBER)
         try:
-            response = await send_skipping_older_nodes(
-                self._nodes, request, self._timeout_s, lambda error: "is_unknown_path" in error.fields
-            )
+            response = await send_skipping_older_nodes(self._nodes, request, self._timeout_s, _is_unknown_route)
         except NotApplied as error:
-            if "is_unknown_path" in error.fields or error.code == OLDER_MEMBER:
+            if _is_unknown_route(error) or error.code == OLDER_MEMBER:
                 detail = (
-                    "Unsupported feature: a node runs an older release that has no history and no policies. "
+                    "Unsupported feature: a node runs an older release that lacks this part of history. "
                     "Nothing was done. Upgrade all nodes."
                 )
                 raise Unsupported(detail, status=error.status, feature="history") from error
@@ -93,8 +105,20 @@ class HttpHistory:
         return decode_response(response, lambda response: decode(response.json()), is_read=request.is_read)
 
 
+def _is_unknown_route(error: KvstoreError) -> bool:
+    return "is_unknown_path" in error.fields or error.code == "method-not-allowed"
+
+
 def _path(key: str) -> str:
     return f"{HISTORY}/{quote(key, safe='/')}"
+
+
+def _page_query(prefix: str, after: str | None) -> dict[str, str]:
+    return {"prefix": prefix} | ({} if after is None else {"after": after})
+
+
+def _entries_of(key: str, body: Mapping[str, Any]) -> list[values.HistoryEntry]:
+    return [_entry_of(key, item) for item in body["entries"]]
 
 
 def _entry_of(key: str, item: Mapping[str, Any]) -> values.HistoryEntry:

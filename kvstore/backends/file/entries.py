@@ -9,7 +9,7 @@ the system clock were set back.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -23,6 +23,7 @@ from kvstore.backends.file.storage_errors import to_client_error
 from kvstore.backends.local_ops import BatchItem, ReadView, ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks.state import LockState, decode, lock_key
 from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.policies import NO_POLICY
@@ -59,7 +60,13 @@ class NeedsWriteTransaction(Exception):
 
 
 def run_operations(
-    items: Sequence[BatchItem], level: Level, file: ReadTransaction, now_ms: int, *, is_batch: bool = True
+    items: Sequence[BatchItem],
+    level: Level,
+    file: ReadTransaction,
+    now_ms: int,
+    *,
+    is_batch: bool = True,
+    author: Author | None = None,
 ) -> BatchResults:
     """Run independent gets, puts and deletes in order, and return the result or the error of each.
 
@@ -79,7 +86,7 @@ def run_operations(
         try:
             if local_ops.may_change(item.edit):
                 policies = policies or read_policies(file)
-                result = _write(file, item, level, policies, now_ms)
+                result = _write(file, item, level, policies, now_ms, author)
             else:
                 result = to_value(item.key, live_record(file, item.key, now_ms), level, now_ms)
         except BadRequest as error:
@@ -106,7 +113,12 @@ def live_record(file: ReadTransaction, key: bytes, now_ms: int) -> Record | None
 
 
 def _write(
-    file: ReadTransaction, operation: ValidatedOp, level: Level, policies: FilePolicies, now_ms: int
+    file: ReadTransaction,
+    operation: ValidatedOp,
+    level: Level,
+    policies: FilePolicies,
+    now_ms: int,
+    author: Author | None,
 ) -> values.Value | values.Written | KvstoreError | None:
     """Run a put, a delete or a fenced get, and return its result or its error.
 
@@ -134,15 +146,24 @@ def _write(
     result, record = local_ops.evaluate_operation(key, edit, base, view, verb)
     if record is not None:
         policies.check_size(operation, record)
-        _put(file, key, record, view, policies)
+        _put(file, {key: record}, view, policies, author)
     return result
 
 
-def _put(file: WriteTransaction, key: bytes, record: Record, view: ReadView, policies: FilePolicies) -> None:
-    if record.version == view.version:
-        policies.put(file, key, record, view.now_ms)
-    else:  # A read has stored its fencing token, which is not a change for the history.
-        file.put(key, record)
+def _put(
+    file: WriteTransaction,
+    records: Mapping[bytes, Record],
+    view: ReadView,
+    policies: FilePolicies,
+    author: Author | None,
+) -> None:
+    written = {}
+    for key, record in records.items():
+        if record.version == view.version:
+            written[key] = record
+        else:  # A read has stored its fencing token, which is not a change for the history.
+            file.put(key, record)
+    policies.put(file, written, view.now_ms, author)
 
 
 def _overwrite(
@@ -177,8 +198,7 @@ def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, n
         for operation in operations:
             if operation.key in changed:
                 policies.check_size(operation, changed[operation.key])
-        for key, record in changed.items():
-            _put(file, key, record, view, policies)
+        _put(file, changed, view, policies, None)
     return results
 
 

@@ -2,26 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Protocol, TypeVar
+
+from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.validation import invalid_parameter
 from kvstore.backends.file.entries import live_record
 from kvstore.backends.file.listing import PAGE_VALUE_BYTES_MAX
-from kvstore.backends.file.policies import read_history, read_policies, write_history
-from kvstore.backends.history import HistoryPage, PlanPage, to_public_policy
+from kvstore.backends.file.policies import read_history, read_policies
+from kvstore.backends.history import (
+    ChangesPage,
+    HistoryPage,
+    PlanPage,
+    owned_key_error,
+    to_public_policy,
+    to_write_back,
+)
 from kvstore.backends.list_cursor import end_of_subtree
-from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, Writes, history_key, history_prefix
-from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
-from kvstore.errors import NotFound
+from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
+from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
+from kvstore.cluster.model.timeline import Timeline, may_have_changed_unrecorded
+from kvstore.errors import KvstoreError, NotFound
 from kvstore.storage.ballot import version_text
+from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
+from kvstore.storage.unpatched import monotonic
+
+HISTORIES_PER_WRITE = 64
+"""How many histories one transaction erases or trims, and how many leftovers it deletes. Other writers wait for it."""
+ALL_LEFTOVERS = 1 << 30
+TIDY_SHARE = 0.25
+"""The part of its timeout that a policy change spends on freeing space. Later writes do the rest in passing."""
 
 T = TypeVar("T")
 
@@ -35,7 +54,7 @@ class RunWrite(Protocol):
 
 
 class FileHistory:
-    """The HistoryStore of a file. Each call is one transaction."""
+    """The HistoryStore of a file. Each page is one transaction."""
 
     def __init__(self, read: RunRead, write: RunWrite, now_ms: Callable[[], int], timeout_s: float) -> None:
         self._read = read
@@ -44,78 +63,138 @@ class FileHistory:
         self._timeout_s = timeout_s
 
     async def entries(self, key: str, before: str | None) -> HistoryPage:
-        return await self._entries(key.encode(), lambda version: before is None or version < before)
-
-    async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
-        found, _ = await self._entries(key.encode(), version.__eq__)
-        return found[0] if found else None
-
-    async def _entries(self, key: bytes, is_wanted: Callable[[str], bool]) -> HistoryPage:
         def read_page(file: ReadTransaction) -> HistoryPage:
-            history, policy = read_history(file, key), read_policies(file).of(key)
-            if not history.entries and not policy.keep_versions:
-                raise _no_history_error()
-            history, unsaved = history.including(live_record(file, key, self._now_ms()))
+            timeline = self._timeline_of(file, key.encode())
             page: list[values.HistoryEntry] = []
             size = 0
-            for entry in history.trimmed(policy, self._now_ms()).entries:
-                if is_wanted(version_text(entry.version)):
+            for entry in timeline.entries:
+                if before is None or version_text(entry.version) < before:
                     if size >= PAGE_VALUE_BYTES_MAX:
                         return page, page[-1].version
-                    page.append(_to_public_entry(file, history, entry, unsaved))
+                    page.append(_to_public_entry(key, _with_value(file, timeline, entry)))
                     size += entry.size or 0
             return page, None
 
         return await self._read(read_page, self._timeout_s)
 
-    async def erase(self, key: str) -> int:
-        def erase(file: WriteTransaction) -> int:
-            history = History(key.encode())
-            with suppress(EntryCorrupt):  # Erasing a corrupt history makes its key writable again.
-                history = read_history(file, history.key)
-            first = history.value_prefix
-            names = file.register_keys(first, end_of_subtree(first), KEEP_VERSIONS_MAX)
-            write_history(file, dict.fromkeys([history_key(history.key), *names]))
-            return len(history.entries)
+    async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
+        def read_entry(file: ReadTransaction) -> values.HistoryEntry | None:
+            timeline = self._timeline_of(file, key.encode())
+            if (
+                entry := next((each for each in timeline.entries if version_text(each.version) == version), None)
+            ) is None:
+                return None
+            if timeline.is_owned:
+                raise owned_key_error(key)
+            return to_write_back(_to_public_entry(key, _with_value(file, timeline, entry)))
 
-        return await self._write(erase, self._timeout_s)
+        return await self._read(read_entry, self._timeout_s)
 
-    async def plan(self, prefix: str, at_ms: int, after: str | None) -> PlanPage:
-        def read_page(file: ReadTransaction) -> PlanPage:
-            first = history_prefix(encoded := prefix.encode())
-            start = first if after is None else HISTORY_PREFIX + after.encode() + b"\0"
-            names = file.register_keys(start, end_of_subtree(first), LIST_LIMIT_MAX)
-            policies = read_policies(file)
-            if not (names or after or policies.table.has_history_under(encoded)):
-                raise _no_history_error()
-            steps: list[values.RollbackStep] = []
-            size = 0
-            for count, name in enumerate(names, 1):
-                history = History.decode(b"", stored := file.register(name).value or b"")
-                size += len(stored)
-                if history.key.startswith(encoded) and (
-                    step := self._step(file, history, policies.of(history.key), at_ms)
-                ):
-                    steps.append(step)
-                    size += len(step.entry.value or b"") if step.entry else 0
-                if size >= PAGE_VALUE_BYTES_MAX or count == LIST_LIMIT_MAX:
-                    return steps, name.removeprefix(HISTORY_PREFIX).decode()
-            return steps, None
+    def _timeline_of(self, file: ReadTransaction, key: bytes) -> Timeline:
+        history = read_history(file, key)
+        if not history.entries and not read_policies(file).of(key).keep_versions:
+            raise _no_history_error()
+        return self._timeline(file, history, live_record(file, key, self._now_ms()))
+
+    def _timeline(self, file: ReadTransaction, history: History, current: Record | None, at_ms: int = -1) -> Timeline:
+        """Read the pages that reach back to `at_ms`, which by default are all."""
+        pages = [file.register(history.page_key(page)).value for page in history.pages_back_to(at_ms)]
+        return Timeline(history, pages, current, read_policies(file).table.coverage_of(history.key), self._now_ms())
+
+    async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
+        def read_page(file: ReadTransaction) -> ChangesPage:
+            names, last = _next_histories(file, prefix.encode(), after, LIST_LIMIT_MAX)
+            changes: list[values.HistoryChange] = []
+            for history in _decode_histories(file, names, prefix.encode()):
+                changes += [
+                    values.HistoryChange(
+                        history.key.decode(), version_text(entry.version), _to_datetime(entry.time_ms), None, entry.size
+                    )
+                    for entry in self._timeline(file, history, None, since_ms - 1).entries
+                    if entry.time_ms >= since_ms
+                ]
+                if len(changes) >= LIST_LIMIT_MAX:
+                    return changes, _cursor_of(history)
+            return changes, last
 
         return await self._read(read_page, self._timeout_s)
 
-    def _step(self, file: ReadTransaction, history: History, policy: Policy, at_ms: int) -> values.RollbackStep | None:
-        now_ms = self._now_ms()
-        current = live_record(file, history.key, now_ms)
-        history, unsaved = history.including(current)  # An older release writes without adding an entry.
-        if history.entries[0].time_ms <= at_ms and history.entries[0].describes(current):
+    async def erase(self, key: str) -> int:
+        return await self._write(lambda file: self._erase(file, key.encode()), self._timeout_s)
+
+    async def erase_prefix(self, prefix: str, after: str | None) -> tuple[int, str | None]:
+        def erase_page(file: WriteTransaction) -> tuple[int, str | None]:
+            try:
+                names, last = _next_histories(file, prefix.encode(), after, HISTORIES_PER_WRITE)
+            except NotFound:
+                return 0, None
+            return sum(self._erase(file, each.key) for each in _decode_histories(file, names, prefix.encode())), last
+
+        return await self._write(erase_page, self._timeout_s)
+
+    def _erase(self, file: WriteTransaction, key: bytes) -> int:
+        history = History(key, since_ms=self._now_ms())
+        count = 0
+        with suppress(EntryCorrupt):  # Erasing a corrupt history makes its key writable again.
+            history = read_history(file, key)
+            count = len(self._timeline(file, history, None).entries)
+        read_policies(file).tidy(file, history.erased(), self._now_ms(), ALL_LEFTOVERS)
+        return count
+
+    async def is_covered(self, prefix: str, at_ms: int) -> bool:
+        table = (await self._read(read_policies, self._timeout_s)).table
+        return table.coverage_of(prefix.encode()).knows_all_since(at_ms, self._now_ms())
+
+    async def plan(self, prefix: str, at_ms: int, after: str | None) -> PlanPage:
+        def read_page(file: ReadTransaction) -> PlanPage:
+            names, last = _next_histories(file, encoded := prefix.encode(), after, LIST_LIMIT_MAX)
+            unrecorded: list[bytes] = []
+            if read_policies(file).table.may_miss_changes_under(encoded, at_ms, self._now_ms()):
+                unrecorded, last = self._unrecorded_keys(file, encoded, at_ms, after, last)
+            cursors = sorted([*(name.removeprefix(HISTORY_PREFIX) for name in names), *unrecorded])
+            steps: list[values.RollbackStep] = []
+            size = 0
+            for cursor in (cursor for cursor in cursors if last is None or cursor <= last.encode()):
+                history = History.decode(cursor, stored := file.register(HISTORY_PREFIX + cursor).value or b"")
+                size += len(stored)
+                if history.key.startswith(encoded) and (step := self._step(file, history, at_ms)):
+                    steps.append(step)
+                    size += len(step.entry.value or b"") if step.entry else 0
+                if size >= PAGE_VALUE_BYTES_MAX:
+                    return steps, cursor.decode()
+            return steps, last
+
+        return await self._read(read_page, self._timeout_s)
+
+    def _unrecorded_keys(
+        self, file: ReadTransaction, prefix: bytes, at_ms: int, after: str | None, last: str | None
+    ) -> tuple[list[bytes], str | None]:
+        """Return the next keys without a history that may have changed without a record, and where the page ends."""
+        table = read_policies(file).table
+        keys = []
+        with closing(file.rows(prefix if after is None else after.encode() + b"\0", end_of_subtree(prefix))) as rows:
+            for count, (key, *_) in enumerate(rows, 1):
+                if last is not None and key > last.encode():
+                    break
+                version = header.version if (header := file.header(key)) else 0
+                is_candidate = may_have_changed_unrecorded(version, table.coverage_of(key), at_ms, self._now_ms())
+                if is_candidate and file.register(history_key(key)).value is None:
+                    keys.append(key)
+                if count == LIST_LIMIT_MAX:
+                    return keys, key.decode()
+        return keys, last
+
+    def _step(self, file: ReadTransaction, history: History, at_ms: int) -> values.RollbackStep | None:
+        timeline = self._timeline(file, history, live_record(file, history.key, self._now_ms()), at_ms)
+        step = timeline.step_to(at_ms, has_one_clock=True)
+        if step is not None and step.entry is not None:
+            step = timeline.settled(step, _with_value(file, timeline, step.entry).value)
+        if step is None:
             return None
-        needed = history.trimmed(policy, now_ms).rollback_to(at_ms, current, now_ms)
-        key = history.key.decode()
-        version = None if current is None or current.value is None else version_text(current.version)
-        if isinstance(needed, Entry):
-            return values.RollbackStep(key, "put", version, _to_public_entry(file, history, needed, unsaved))
-        return needed and values.RollbackStep(key, needed, version)
+        key = step.key.decode()
+        version = None if step.version is None else version_text(step.version)
+        entry = None if step.entry is None else _to_public_entry(key, step.entry)
+        return values.RollbackStep(key, step.action, version, entry, step.ttl_s(self._now_ms()), step.reason)
 
     async def policies(self) -> list[values.Policy]:
         table = (await self._read(read_policies, self._timeout_s)).table
@@ -132,26 +211,66 @@ class FileHistory:
             table = PolicyTable()
             with suppress(EntryCorrupt):  # A corrupt table blocks all writes, so it must be possible to replace it.
                 table = read_policies(file).table
-            changed = PolicyTable(table.with_policy(prefix, policy, 0).by_prefix)
+            changed = replace(table.with_policy(prefix, policy, self._now_ms()), changed_ms={})
             if len(changed.by_prefix) > POLICIES_MAX:
                 raise invalid_parameter("prefix", f"the file already has {POLICIES_MAX} policies; remove one")
             file.put_register(POLICIES_KEY, RegisterRow(changed.encode()))
             return prefix in table.by_prefix
 
-        return await self._write(change, self._timeout_s)
+        until_s = monotonic() + self._timeout_s * TIDY_SHARE
+        had_policy = await self._write(change, self._timeout_s)
+        first: bytes | None = history_prefix(prefix)
+        with suppress(KvstoreError):
+            while first is not None and (left_s := until_s - monotonic()) > 0:
+                first = await self._write(partial(self._tidy, first, end_of_subtree(history_prefix(prefix))), left_s)
+        return had_policy
+
+    def _tidy(self, first: bytes, end: bytes, file: WriteTransaction) -> bytes | None:
+        """Trim the next histories of a range, and return where to go on."""
+        names = file.register_keys(first, end, HISTORIES_PER_WRITE + 1)
+        for name in names[:HISTORIES_PER_WRITE]:
+            history = History.decode(b"", file.register(name).value)
+            if not read_policies(file).tidy(file, history, self._now_ms(), HISTORIES_PER_WRITE):
+                return name
+        return names[-1] if len(names) > HISTORIES_PER_WRITE else None
 
 
-def _to_public_entry(file: ReadTransaction, history: History, entry: Entry, unsaved: Writes) -> values.HistoryEntry:
-    """Add the value to an entry. `unsaved` has the current value if the file's history does not have it yet."""
-    value = entry.value
-    if entry.has_value_key:
-        name = history.value_key(entry)
-        if (value := unsaved.get(name) or file.register(name).value) is None:
-            raise EntryCorrupt(f"the value of version {version_text(entry.version)} is missing from the key's history")
-    time = _to_datetime(entry.time_ms)
+def _next_histories(
+    file: ReadTransaction, prefix: bytes, after: str | None, limit: int
+) -> tuple[list[bytes], str | None]:
+    """Return the names of the next histories, and the `after` of the next page. Raise NotFound if none can exist."""
+    first = history_prefix(prefix)
+    start = first if after is None else HISTORY_PREFIX + after.encode() + b"\0"
+    names = file.register_keys(start, end_of_subtree(first), limit)
+    if not (names or after or read_policies(file).table.has_history_under(prefix)):
+        raise _no_history_error()
+    return names, names[-1].removeprefix(HISTORY_PREFIX).decode() if len(names) == limit else None
+
+
+def _decode_histories(file: ReadTransaction, names: list[bytes], prefix: bytes) -> Iterator[History]:
+    histories = (History.decode(b"", file.register(name).value) for name in names)
+    return (history for history in histories if history.key.startswith(prefix))
+
+
+def _cursor_of(history: History) -> str:
+    return history_key(history.key).removeprefix(HISTORY_PREFIX).decode()
+
+
+def _with_value(file: ReadTransaction, timeline: Timeline, entry: Entry) -> Entry:
+    if not entry.has_value_key:
+        return entry
+    name = timeline.history.value_key(entry)
+    if (value := timeline.unsaved.get(name) or file.register(name).value) is None:
+        raise EntryCorrupt(f"the value of version {version_text(entry.version)} is missing from the key's history")
+    return replace(entry, value=value)
+
+
+def _to_public_entry(key: str, entry: Entry) -> values.HistoryEntry:
     expires_at = _to_datetime(entry.expires_at_ms) if entry.expires_at_ms else None
     version = version_text(entry.version)
-    return values.HistoryEntry(history.key.decode(), version, time, None, value, entry.content_type, expires_at)
+    return values.HistoryEntry(
+        key, version, _to_datetime(entry.time_ms), None, entry.value, entry.content_type, expires_at
+    )
 
 
 def _to_datetime(unix_ms: int) -> datetime:

@@ -108,9 +108,8 @@ def delete_page(
                 break
     for row in recorded:
         version = file.next_version(now_ms)
-        policies.put(
-            file, row[0], replace(decode_entry_row(row).as_tombstone(), ballot=version, version=version), now_ms
-        )
+        tombstone = replace(decode_entry_row(row).as_tombstone(), ballot=version, version=version)
+        policies.put(file, {row[0]: tombstone}, now_ms)
     file.delete_rows(plain, now_ms, only_expired=False)
     return [len(recorded) + sum(not _is_expired(row, now_ms) for row in plain), next_after]
 

@@ -6,17 +6,19 @@ force for all processes as soon as it is committed.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
 
 from kvstore.api.validation import invalid_parameter
 from kvstore.backends.list_cursor import end_of_subtree
 from kvstore.backends.local_ops import ValidatedOp
-from kvstore.cluster.model.history import HISTORY_PREFIX, History, Writes, history_key
+from kvstore.cluster.model.history import HISTORY_PREFIX, Author, History, Writes, history_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.operations import AppendAction, SetAction
+from kvstore.cluster.model.operations import AddAction, AppendAction, SetAction
 from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, Policy, PolicyTable
 from kvstore.errors import BadRequest, TooLarge
+from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.rows import RegisterRow
@@ -24,6 +26,8 @@ from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransa
 
 SWEEP_HISTORIES = 2
 """The number of histories that each recorded change trims in passing. It is more than the one that a change can add."""
+LEFTOVERS_PER_CHANGE = 4
+"""How many old pages and values of a history are deleted in passing. A change leaves fewer than that behind."""
 _SWEEP_KEY = REGISTER_PREFIX + b"history-sweep"
 """The internal key that stores the name of the history at which the sweep continues."""
 
@@ -39,25 +43,52 @@ class FilePolicies:
         return self.table.policy_of(key) if key.startswith(self._prefixes) else NO_POLICY
 
     def check_size(self, operation: ValidatedOp, record: Record) -> None:
-        """Raise TooLarge if an operation sets or appends a value above the key's limit. `record` is the result."""
+        """Raise TooLarge if an operation stores a new value above the key's limit. `record` is the result."""
         key, edit, location = operation
-        if (limit := self.of(key).value_bytes_max) and isinstance(edit.action, SetAction | AppendAction):
+        if (limit := self.of(key).value_bytes_max) and isinstance(edit.action, SetAction | AppendAction | AddAction):
             value = edit.action.value if isinstance(edit.action, SetAction) else record.value
             if len(value or b"") > limit:
                 detail = f"Value too large: a policy limits {key.decode()!r:.80} to {limit:,} bytes."
                 raise TooLarge(f"{detail} Nothing was written.", limit=limit, **location)
 
-    def put(self, file: WriteTransaction, key: bytes, record: Record, now_ms: int) -> None:
-        """Store the result of a write, and add it to the key's history if its policy keeps one."""
-        if (policy := self.of(key)).keep_versions:
-            history = read_history(file, key)
-            try:
-                before = file.entry(key)
-            except EntryCorrupt:  # A put may replace a corrupt value.
-                before, history = None, History(key, history.entries, history.is_complete and bool(history.entries))
-            write_history(file, history.record_change(before, record, None, policy, now_ms))
+    def put(
+        self, file: WriteTransaction, records: Mapping[bytes, Record], now_ms: int, author: Author | None = None
+    ) -> None:
+        """Store the results of one transaction, and add them with one time to the histories of their keys."""
+        changes = []
+        for key, record in records.items():
+            if self.of(key).keep_versions:
+                history = read_history(file, key)
+                try:
+                    before = file.entry(key)
+                except EntryCorrupt:  # A write may replace a corrupt value, of which nothing is known.
+                    before = Record(NONE, NONE, False, b"")
+                change, writes = history.prepare_change(before, record, author)
+                write_history(file, writes)
+                changes += [change] if change else []
+            file.put(key, record)
+        time_ms = max([now_ms, *(change.history.last_ms for change in changes)])
+        for change in changes:
+            key = change.history.key
+            writes, has_leftovers = change.finish(time_ms, self.table.coverage_of(key))
+            write_history(file, writes)
+            if has_leftovers or change.history.has_leftovers:
+                self.tidy(file, read_history(file, key), now_ms, LEFTOVERS_PER_CHANGE)
             self._sweep(file, now_ms)
-        file.put(key, record)
+
+    def tidy(self, file: WriteTransaction, history: History, now_ms: int, limit: int) -> bool:
+        """Trim a stored history, and delete up to `limit` of its leftovers. Return True if none remain."""
+        coverage = self.table.coverage_of(history.key)
+        kept = history.trimmed(coverage, now_ms)
+        if kept.has_leftovers:
+            names = file.register_keys(kept.value_prefix, kept.leftovers_end, limit + 1)
+            write_history(file, dict.fromkeys(names[:limit]))
+            kept = kept if len(names) > limit else kept.cleaned()
+        if not (kept.has_leftovers or kept.is_needed(coverage, now_ms)):
+            file.drop_register(history_key(history.key))
+        elif kept is not history:
+            write_history(file, {history_key(history.key): kept.encode()})
+        return not kept.has_leftovers
 
     def _sweep(self, file: WriteTransaction, now_ms: int) -> None:
         """Remove the old entries of the next few keys, which would otherwise stay until those keys are written."""
@@ -67,9 +98,7 @@ class FilePolicies:
         names = file.register_keys(first, end_of_subtree(HISTORY_PREFIX), SWEEP_HISTORIES + 1)
         for name in names[:SWEEP_HISTORIES]:
             with suppress(EntryCorrupt):  # A corrupt history is reported to the caller that requests its key.
-                history = History.decode(b"", file.register(name).value)
-                if (kept := history.trimmed(self.of(history.key), now_ms)) is not history:
-                    write_history(file, history.writes_to_keep(kept))
+                self.tidy(file, History.decode(b"", file.register(name).value), now_ms, LEFTOVERS_PER_CHANGE)
         file.put_register(_SWEEP_KEY, RegisterRow(names[-1] if len(names) > SWEEP_HISTORIES else None))
 
 

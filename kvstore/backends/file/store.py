@@ -43,6 +43,7 @@ from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.threads import may_wait_for_threads
 from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import state as lock_state
 from kvstore.cluster.model.locks.lock import RegisterLock
@@ -254,7 +255,8 @@ class FileStore(LocalStore):
         is_batch: bool = True,
     ) -> BatchResults:
         """Run independent operations in one transaction, which takes the write lock only if it has to."""
-        work = partial(entries.run_operations, items, level, is_batch=is_batch)
+        author = Author(None, is_registration=True) if options.is_registration else None
+        work = partial(entries.run_operations, items, level, is_batch=is_batch, author=author)
         edits = [item.edit for item in items if isinstance(item, ValidatedOp)]
         if not any(map(local_ops.may_change, edits)):
             return await self._read_or_write(partial(work, now_ms=self._clock.wall_ms()), options.timeout_s)

@@ -12,6 +12,7 @@ from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspec
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks.register import NotChanged, Register
 from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.model.requests import (
@@ -133,10 +134,12 @@ class NodeBackend:
         else:
             self._cluster.begin_read(request, on_outcome)
 
-    def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None], author: str | None = None) -> None:
+    def begin_write(
+        self, request: WriteRequest, on_outcome: Callable[[Any], None], author: Author | None = None
+    ) -> None:
         """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns.
 
-        `author` is the name of the caller's access token, for the key's history.
+        `author` identifies the caller in the key's history.
         """
         if not self._state.is_serving:
             on_outcome(self._unavailable(request.needed))
@@ -148,7 +151,7 @@ class NodeBackend:
         requests: Sequence[WriteRequest],
         timeout_s: float,
         on_outcomes: Callable[[WriteOutcomes], None],
-        author: str | None = None,
+        author: Author | None = None,
     ) -> None:
         """Start several independent strong writes, as RequestRouter.begin_writes does."""
         if not self._state.is_serving:
@@ -156,7 +159,7 @@ class NodeBackend:
         else:
             self._cluster.begin_writes(requests, timeout_s, on_outcomes, author)
 
-    async def transact(self, request: TransactionRequest, author: str | None = None) -> TransactionOutcome:
+    async def transact(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
         if not self._state.is_serving:
             return self._unavailable(request.needed)
         return await self._cluster.transact(request, author)

@@ -130,7 +130,7 @@ def _key_routes(service: HttpService) -> RouteGroup:
 
 
 def _policy_routes(service: HttpService) -> RouteGroup:
-    """Return the routes that manage policies, and the one that plans the rollback of a prefix."""
+    """Return the routes that manage policies, and those for the history of a prefix."""
     parsers = service.query_parsers
     return {
         paths.POLICIES: {
@@ -138,8 +138,12 @@ def _policy_routes(service: HttpService) -> RouteGroup:
             "PUT": Route(history.set_policy, ADMIN_PREFIX, NODE, parsers["policy"], None, _json_body),
             "DELETE": Route(history.remove_policy, ADMIN_PREFIX, NODE, parsers["policy"], None, _no_body),
         },
-        paths.HISTORY: _get_and_head(
-            Route(history.plan_rollback, READ_PREFIX, "page", parsers["rollback"], None, _no_body)
+        paths.HISTORY: {
+            **_get_and_head(Route(history.plan_rollback, READ_PREFIX, "page", parsers["rollback"], None, _no_body)),
+            "DELETE": Route(history.erase_prefix, ADMIN_PREFIX, "batch", parsers["erase prefix"], None, _no_body),
+        },
+        paths.CHANGES: _get_and_head(
+            Route(history.list_changes, READ_PREFIX, "page", parsers["changes"], None, _no_body)
         ),
     }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import msgpack
 
-from kvstore.cluster.model.history import History, history_key
+from kvstore.cluster.model.history import Entry, History, history_key
 from kvstore.cluster.model.policies import POLICIES_KEY, Policy, PolicyTable
 from kvstore.storage.record import Record
 
@@ -27,11 +27,11 @@ def test_pinned_policies_are_decoded() -> None:
 def test_pinned_history_is_decoded() -> None:
     history = History.decode(b"", HISTORY)
     deletion, large, small = history.entries
-    assert (history.key, history.is_complete, msgpack.encode(history)) == (b"config/a", True, HISTORY)
+    assert (history.key, history.is_complete, history.pages) == (b"config/a", True, ())
     assert (deletion.version, deletion.time_ms, deletion.token, deletion.size) == (3, 1_790_000_000_003, "anna", None)
     assert (large.size, large.value, large.has_value_key, small.has_value_key) == (513, None, True, False)
     assert (small.value, small.content_type, small.expires_at_ms) == (b"small", "text/plain", 1_790_000_060_000)
-    assert large.describes(Record(9, 9, False, bytes(513), "a/b"))
+    assert large.has_state_of(Entry.of(Record(9, 9, False, bytes(513), "a/b"), 0))
 
 
 def test_internal_keys_of_a_history_keep_their_names() -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from kvstore.api import paths
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operations import NEVER, OperationSpec, spec_of
+from kvstore.api.paths import REGISTRATION
 from kvstore.api.rate_limits import RENEWAL
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.backends.cluster.node_request import Request
@@ -41,6 +42,8 @@ def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False)
     headers = _condition_headers(step)
     if options.is_renewal:
         headers[RENEWAL] = "true"
+    if options.is_registration:
+        headers[REGISTRATION] = "true"
     body = b""
     if isinstance(step, Get):
         return Request(spec.method, path, query, headers, waits_for_rate_limit=options.waits_for_rate_limit)

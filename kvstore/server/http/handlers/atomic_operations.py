@@ -50,6 +50,7 @@ from kvstore.cluster.transactions.outcomes import (
     TxnKeyReused,
 )
 from kvstore.server.backend.request_backend import await_outcome
+from kvstore.server.http.handlers.history import author_of
 from kvstore.server.http.idempotency import atomic_writes, keys
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
@@ -210,7 +211,7 @@ async def transact(
     protocol = max((spec_of_action(edit.action).protocol for _, edit in edits if edit.action is not None), default=0)
     request = TransactionRequest(edits, needed, left_s, idempotency_key, [], too_large, sizes, protocol)
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
-    match recorded or await context.service.backend.transact(request, context.caller.name):
+    match recorded or await context.service.backend.transact(request, author_of(context)):
         case TxnKeyReused() as found:
             return atomic_writes.replay(context, found, fingerprints, len(edits))
         case TxnCompleted(txn_result, replicas, is_replay):

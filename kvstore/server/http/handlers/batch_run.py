@@ -26,6 +26,7 @@ from kvstore.api.operation_json import BatchOperation
 from kvstore.api.paths import value_fields
 from kvstore.api.size_limits import check_sent
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.requests import (
     NodeOverloaded,
@@ -310,7 +311,8 @@ class BatchRun:
             on_outcomes([(position, rejection) for position in range(len(group))])
             return
         try:
-            self._backend.begin_writes([request for _, request in group], left_s, on_outcomes, self._caller.name)  # type: ignore[misc]
+            author = Author(self._caller.name)
+            self._backend.begin_writes([request for _, request in group], left_s, on_outcomes, author)  # type: ignore[misc]
         except Exception as error:
             for item in group:
                 self._on_outcome(item, error)
@@ -329,7 +331,7 @@ class BatchRun:
             if isinstance(request, ReadRequest):
                 self._backend.begin_read(request, on_outcome)
             else:
-                self._backend.begin_write(request, on_outcome, self._caller.name)
+                self._backend.begin_write(request, on_outcome, Author(self._caller.name))
         except Exception as error:
             on_outcome(error)
 

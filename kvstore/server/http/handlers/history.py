@@ -1,4 +1,4 @@
-"""Handles /v1/policies and /v1/history."""
+"""Handles /v1/policies, /v1/history and /v1/changes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from msgspec import Meta, Struct
 from kvstore.api.durations import shortest_duration_text
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX, VALUE_BYTES_CEILING
-from kvstore.api.paths import value_fields
+from kvstore.api.paths import REGISTRATION, value_fields
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.history.policies import TooManyPolicies
-from kvstore.cluster.model.history import Entry, History
+from kvstore.cluster.model.history import Author, Entry
 from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
 from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
+from kvstore.cluster.model.timeline import RollbackStep
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
 from kvstore.server.auth.permissions import NameRange, Permission
 from kvstore.server.http.parsing.json_bodies import decode_strictly
@@ -50,6 +51,10 @@ class PolicyBody(Struct, forbid_unknown_fields=True):
         Annotated[int, Meta(ge=1, le=VALUE_BYTES_CEILING)] | None,
         Meta(description="The largest value that may be written. The node's own limit applies too."),
     ] = None
+
+
+def author_of(context: RequestContext) -> Author:
+    return Author(context.caller.name, REGISTRATION in context.request.headers)
 
 
 async def list_policies(context: RequestContext) -> Response:
@@ -113,10 +118,11 @@ async def list_entries(context: RequestContext) -> Response:
     with _errors("read"):
         history = context.service.backend.history
         page = await history.entries(context.name, params.before, params.version, params.limit, params.timeout_s)
+        is_owned = bool(page and params.version) and await history.is_owned(context.name, params.timeout_s)
     if page is None:
         raise _no_history()
     entries, below = page
-    following = {"next": version_text(below)} if below else {}
+    following = ({"next": version_text(below)} if below else {}) | ({"owned": True} if is_owned else {})
     return json_response({"key": context.name.decode(), "entries": list(map(_describe_entry, entries)), **following})
 
 
@@ -125,8 +131,33 @@ async def erase(context: RequestContext) -> Response:
     context.exclude_from_latency()
     with _errors("changed"):
         history = context.service.backend.history
-        erased = await history.remove(context.name, lambda found: History(found.key), context.params.timeout_s)
+        erased = await history.erase(context.name, context.params.timeout_s)
     return json_response({"erased": erased})
+
+
+async def erase_prefix(context: RequestContext) -> Response:
+    params = context.params
+    await context.read_body(0)
+    context.exclude_from_latency()
+    with _errors("changed"):
+        history = context.service.backend.history
+        erased, after = await history.erase_prefix(params.prefix.encode(), params.after.encode(), params.timeout_s)
+    return json_response({"erased": erased} | _next(after))
+
+
+async def list_changes(context: RequestContext) -> Response:
+    params = context.params
+    context.exclude_from_latency()
+    with _errors("read"):
+        history = context.service.backend.history
+        page = await history.changes(params.prefix.encode(), params.at_ms, params.after.encode(), params.timeout_s)
+    if page is None:
+        raise _no_history()
+    changes = [
+        {"key": key.decode(), **_describe_change(entry), "deleted": entry.size is None, "size": entry.size}
+        for key, entry in page.changes
+    ]
+    return json_response({"changes": changes} | _next(page.after))
 
 
 async def plan_rollback(context: RequestContext) -> Response:
@@ -140,12 +171,13 @@ async def plan_rollback(context: RequestContext) -> Response:
     if page is None:
         raise _no_history()
     steps, after = page
-    changes = [
-        {"key": step.key.decode(), "version": step.version and version_text(step.version), "action": step.action}
-        | ({} if step.entry is None else {"entry": _describe_entry(step.entry)})
-        for step in steps
-    ]
-    return json_response({"changes": changes} | ({"next": after.decode()} if after else {}))
+    changes = [_describe_step(step, history.now_ms()) for step in steps]
+    is_covered = history.is_covered(params.prefix.encode(), params.at_ms)
+    return json_response({"changes": changes, "is_covered": is_covered} | _next(after))
+
+
+def _next(after: bytes | None) -> dict[str, Any]:
+    return {"next": after.decode()} if after else {}
 
 
 @contextmanager
@@ -174,8 +206,19 @@ def _describe_policy(prefix: bytes, policy: Policy) -> dict[str, Any]:
     }
 
 
+def _describe_step(step: RollbackStep, now_ms: int) -> dict[str, Any]:
+    fields = {"key": step.key.decode(), "version": step.version and version_text(step.version), "action": step.action}
+    entry = {} if step.entry is None else {"entry": _describe_entry(step.entry)}
+    optional = {"reason": step.reason, "ttl": step.ttl_s(now_ms)}
+    return fields | entry | {name: value for name, value in optional.items() if value is not None}
+
+
+def _describe_change(entry: Entry) -> dict[str, Any]:
+    return {"version": version_text(entry.version), "time": rfc3339(entry.time_ms), "token": entry.token}
+
+
 def _describe_entry(entry: Entry) -> dict[str, Any]:
-    fields = {"version": version_text(entry.version), "time": rfc3339(entry.time_ms), "token": entry.token}
+    fields = _describe_change(entry)
     if entry.value is None:
         return fields | {"deleted": True}
     expiry = {"expires_at": rfc3339(entry.expires_at_ms)} if entry.expires_at_ms else {}

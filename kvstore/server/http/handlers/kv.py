@@ -30,6 +30,7 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.server.http.handlers import atomic_operations
+from kvstore.server.http.handlers.history import author_of
 from kvstore.server.http.idempotency import keys
 from kvstore.server.http.parsing.conditions import (
     IDEMPOTENCY_KEY,
@@ -235,7 +236,7 @@ class KeyHandlers:
         """
         if preconditions is None:
             respond = partial(context.build_and_send, self._write_response, context, write)
-            self._backend.begin_write(write, respond, context.caller.name)
+            self._backend.begin_write(write, respond, author_of(context))
             return
 
         def on_first_outcome(outcome: WriteOutcome) -> None:  # not recursive, which would be a reference cycle
@@ -244,9 +245,9 @@ class KeyHandlers:
             else:
                 again = replace(write, condition=found)
                 respond = partial(context.build_and_send, self._write_response, context, write)
-                self._backend.begin_write(again, respond, context.caller.name)
+                self._backend.begin_write(again, respond, author_of(context))
 
-        self._backend.begin_write(write, on_first_outcome, context.caller.name)
+        self._backend.begin_write(write, on_first_outcome, author_of(context))
 
     def _write_response(self, context: RequestContext, write: WriteRequest, outcome: WriteOutcome) -> Response:
         """Build the response to a write from its outcome. Raises Problem if the write failed."""

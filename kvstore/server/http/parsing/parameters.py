@@ -196,7 +196,7 @@ class QueryParser:
         return QueryParams(level, reads, writes, **self._defaults | renamed)
 
 
-_FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms", "at": "at_ms"}
+_FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms", "at": "at_ms", "since": "at_ms"}
 
 
 def query_parsers(level: Level) -> Mapping[str, QueryParser]:
@@ -234,6 +234,10 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "history": QueryParser("a history", ("limit", "before", "version", "timeout"), level),
         "erase": QueryParser("a request to erase a history", ("timeout",), level),
         "rollback": QueryParser("a rollback plan", ("prefix", "at", "after", "timeout"), level, required="at"),
+        "changes": QueryParser("a list of changes", ("prefix", "since", "after", "timeout"), level),
+        "erase prefix": QueryParser(
+            "a request to erase histories", ("prefix", "after", "timeout"), level, required="prefix"
+        ),
         "copy": QueryParser("the state of a copy", ("prefix", "timeout"), level),
         "token": QueryParser("a token", ("timeout",), level),
         "none": QueryParser("this route", (), level),
@@ -302,12 +306,12 @@ def _version(name: str, text: str) -> int:
         raise invalid_parameter(name, str(error)) from None
 
 
-def _time_ms(text: str) -> int:
+def _time_ms(name: str, text: str) -> int:
     with suppress(ValueError, OverflowError):
         # An unescaped plus sign has been decoded as a space.
         if (time := datetime.fromisoformat(re.sub(r" (?=\d\d:\d\d$)", "+", text.upper()))).tzinfo is not None:
             return (time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
-    raise invalid_parameter("at", f"{text!a:.40} is not a time with a zone, such as 2030-01-31T12:00:00Z")
+    raise invalid_parameter(name, f"{text!a:.40} is not a time with a zone, such as 2030-01-31T12:00:00Z")
 
 
 def _idempotency(text: str) -> str:
@@ -351,7 +355,8 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
         for name in ("values", "reverse", "versions", "different", "details", "keep-ttl", "all", "saved", "heartbeat")
     },
     **{name: partial(_version, name) for name in ("at-least", "newer-than", "before", "version")},
-    "at": _time_ms,
+    "at": partial(_time_ms, "at"),
+    "since": partial(_time_ms, "since"),
     "idempotency": _idempotency,
     "snapshot": _snapshot,
     "release": partial(_boolean, "release"),

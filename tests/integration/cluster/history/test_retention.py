@@ -6,7 +6,7 @@ import asyncio
 
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX, History
+from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX
 from kvstore.cluster.model.intents import CommitOrAbort
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import ListRequest, WriteOk, WriteRequest
@@ -41,8 +41,8 @@ async def test_values_are_deleted_with_their_entries() -> None:
     for letter in (b"a", b"b", b"c"):
         await write(cluster, letter)
     assert await stored(cluster) == [b"b", b"c"]
-    assert await cluster.nodes[2].history.remove(KEY, lambda _: History(KEY), 5.0) == 2
-    assert await stored(cluster) == await stored(cluster, HISTORY_PREFIX) == []
+    assert await cluster.nodes[2].history.erase(KEY, 5.0) == 2
+    assert await stored(cluster) == []
 
 
 async def test_entry_is_kept_for_its_time_after_it_was_replaced() -> None:

@@ -63,7 +63,7 @@ def required_permission(method: str, path: str) -> str | None:
         return "write:app" if method == "PUT" else "read:app"
     if path in ("/v1/cluster/homes", "/v1/stats/history"):
         return None
-    if path.startswith("/v1/replicas") or (path.startswith("/v1/history") and method != "DELETE"):
+    if path.startswith(("/v1/replicas", "/v1/changes")) or (path.startswith("/v1/history") and method != "DELETE"):
         return "read:app"
     if path.startswith(("/v1/locks", "/v1/votes", "/v1/elections")):
         return "lock:app"
@@ -77,6 +77,7 @@ async def test_every_route_requires_its_documented_permission(
     queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch", "/v1/replicas"), "?prefix=app/")
     queries |= dict.fromkeys(("/v1/cluster/partitions", "/v1/replicas/values"), "?key=app/x")
     queries |= dict.fromkeys(("/v1/copy-marks", "/v1/copy-sources"), "?prefix=app/")
+    queries["/v1/changes"] = "?prefix=app/"
     queries["/v1/history"] = "?prefix=app/&at=2030-01-01T00:00:00Z"
     neighbour = await create_token(
         secured_node, *(f"{permission}:{prefix}" for permission in PERMISSIONS for prefix in ("ap", "apple", "app/x/y"))
@@ -101,6 +102,7 @@ async def test_every_route_requires_its_documented_permission(
             continue
         path = pattern.replace("%zz", "app/x") + queries.get(pattern, "")
         path += "?prefix=app/" if pattern == "/v1/policies" and method in ("PUT", "DELETE") else ""
+        path = path.partition("&at=")[0] if method == "DELETE" else path
         grant = required_permission(method, pattern)
         rejected = {"": 401, "not-a-token": 401, new_secret(): 401}
         if grant is not None:

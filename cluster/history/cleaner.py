@@ -1,0 +1,102 @@
+"""Deletes the history entries that have exceeded a limit, in the background, so that no write has to.
+
+Readers already leave such entries out, so this work only frees space. It may fail or race with writers at any point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.history.internal_keys import InternalKeys
+from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.model.history import History, history_key, history_prefix
+from kvstore.cluster.model.locks.register import RegisterError
+from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.storage.live_row import LiveRow
+
+SWEEP_EVERY_S = 3_600.0
+"""How often all histories are checked, for entries that have aged and for the leftovers of a node that crashed."""
+PAUSE_S = 1.0
+"""The pause before requested work, in which the requests of a busy key add up to one."""
+DELETES_AT_ONCE = 2
+"""The deletions that the background work has in progress. More would compete with the clients' writes."""
+TIMEOUT_S = 10.0
+
+
+class HistoryCleaner:
+    def __init__(self, services: NodeServices, policies: Policies, keys: InternalKeys) -> None:
+        self._services = services
+        self._policies = policies
+        self._keys = keys
+        self._now_ms = services.context.ballots.now_ms
+
+    async def run(self) -> None:
+        """Do the work that this node's writes and policy changes request. The lowest live member also sweeps."""
+        requests = self._policies.cleanup
+        now_s = self._services.context.clock.monotonic_s
+        sweep_s = now_s() + SWEEP_EVERY_S
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(sweep_s - now_s()):
+                    await requests.has_work.wait()
+                await asyncio.sleep(PAUSE_S)
+            keys, prefixes = requests.take()
+            if now_s() >= sweep_s:
+                sweep_s = now_s() + SWEEP_EVERY_S
+                prefixes += [b""] if self._is_lowest_member() and self._policies.table.periods() else []
+            for key in keys:
+                with suppress(RegisterError):
+                    await self.clean(key, TIMEOUT_S, DELETES_AT_ONCE)
+            for prefix in prefixes:
+                with suppress(RegisterError):
+                    await self.sweep(prefix)
+
+    def _is_lowest_member(self) -> bool:
+        is_alive = self._services.context.transport.is_alive
+        return not any(
+            is_alive(other) for other in self._services.topology().by_node_id if other < self._services.node_id
+        )
+
+    async def sweep(self, prefix: bytes = b"") -> None:
+        """Trim and clean the histories of all keys with a prefix. Raises RegisterError."""
+        after = None
+        while True:
+            found = await self._keys.page(history_prefix(prefix), after, TIMEOUT_S)
+            for row in found.entries:
+                history = History.decode(b"", row.value)
+                coverage = self._policies.table.coverage_of(history.key)
+                if (kept := history.trimmed(coverage, self._now_ms())) is not history:
+                    await self._keys.write(row.key, kept.encode(), row.version, TIMEOUT_S)
+                if kept.has_leftovers or not kept.is_needed(coverage, self._now_ms()):
+                    await self.clean(history.key, TIMEOUT_S, DELETES_AT_ONCE)
+            if (after := found.next_after) is None:
+                return
+
+    async def clean(self, key: bytes, timeout_s: float, at_once: int) -> None:
+        """Delete a history's leftovers, and its head if that is no longer needed. Raises RegisterError.
+
+        A name is a leftover if a head that was read after it does not reach it. A writer may store the same name again
+        after an erasure, but then with a new version, which the conditional delete leaves alone.
+        """
+
+        async def delete(row: LiveRow) -> None:
+            await self._keys.write(row.key, None, row.version, timeout_s)
+
+        history, version = await self._keys.read_history(key, timeout_s)
+        after = None
+        while True:
+            found = await self._keys.page(
+                history.value_prefix, after, timeout_s, values=False, end=history.leftovers_end
+            )
+            if found.entries:
+                end = (await self._keys.read_history(key, timeout_s))[0].leftovers_end
+                await for_each_concurrently([row for row in found.entries if row.key < end], delete, at_once)
+            if (after := found.next_after) is None:
+                break
+        is_needed = history.is_needed(self._policies.table.coverage_of(key), self._now_ms())
+        if version and (history.has_leftovers or not is_needed):
+            await self._keys.write(
+                history_key(key), history.cleaned().encode() if is_needed else None, version, timeout_s
+            )

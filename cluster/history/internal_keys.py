@@ -1,0 +1,78 @@
+"""Strong reads, listings and conditional writes of the keys that hold histories."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import History, history_key
+from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
+from kvstore.cluster.model.requests import (
+    Condition,
+    ConditionKind,
+    Conflict,
+    ListOk,
+    ListOutcome,
+    ListRequest,
+    ReadOk,
+    ReadRequest,
+    WriteOk,
+    WriteRequest,
+)
+from kvstore.storage.record import Record
+
+PAGE_KEYS = 256
+
+
+class InternalKeys:
+    """All methods raise RegisterError if too few replicas reply."""
+
+    def __init__(
+        self, services: NodeServices, coordinator: Coordinator, page: Callable[[ListRequest], Awaitable[ListOutcome]]
+    ) -> None:
+        self._services = services
+        self._coordinator = coordinator
+        self._page = page
+
+    async def read(self, key: bytes, timeout_s: float) -> Record | None:
+        found = await self._coordinator.read(ReadRequest(key, Level.STRONG, self._majority, timeout_s))
+        if not isinstance(found, ReadOk):
+            raise NotChanged(found)
+        return found.record
+
+    async def read_history(self, key: bytes, timeout_s: float) -> tuple[History, int]:
+        """Return the head of a key's history and its version, which is 0 if there is no head."""
+        record = await self.read(history_key(key), timeout_s)
+        if record is None or record.value is None:
+            return History(key), 0
+        return History.decode(key, record.value), record.version
+
+    async def page(
+        self,
+        prefix: bytes,
+        after: bytes | None,
+        timeout_s: float,
+        *,
+        values: bool = True,
+        start: bytes = b"",
+        end: bytes = b"",
+    ) -> ListOk:
+        request = ListRequest(prefix, after, PAGE_KEYS, values, Level.STRONG, self._majority, timeout_s, start, end)
+        if not isinstance(found := await self._page(request), ListOk):
+            raise NotChanged(found)
+        return found
+
+    async def write(self, key: bytes, value: bytes | None, version: int, timeout_s: float) -> int:
+        """Write or delete a key if it has this version. Return the new version, or 0 if the key has changed."""
+        condition = Condition(ConditionKind.IF_VERSION, version)
+        request = WriteRequest(key, value, "", Level.STRONG, self._majority, timeout_s, condition)
+        outcome = await self._coordinator.write(request)
+        if not isinstance(outcome, WriteOk | Conflict):
+            raise MayBeChanged(outcome)
+        return outcome.version if isinstance(outcome, WriteOk) else 0
+
+    @property
+    def _majority(self) -> int:
+        return self._services.topology().majority

@@ -1,0 +1,166 @@
+"""Reads the history of one key: which entries it shows, and what a rollback to an earlier time must do.
+
+The state at a time is known if the next change found the very version of that time's entry. Otherwise it is known only
+if every change was recorded from the entry up to that time, or from that time up to the next change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import pairwise, takewhile
+from typing import Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from kvstore.cluster.model import ownership
+from kvstore.cluster.model.coverage import FOREVER, Coverage
+from kvstore.cluster.model.history import Before, Entry, History, Span, count_within_limits, decode_page, span_before
+from kvstore.storage.ballot import unix_ms_of
+from kvstore.storage.record import Record
+
+OLDER_TRANSACTION_MS = 60_000
+"""The longest time by which a node of release 0.2 can have moved one entry of a transaction away from the others."""
+
+Reason = Literal["owned", "before-policy", "older-release"]
+
+
+class RollbackStep(NamedTuple):
+    """A key whose state differs from that at an earlier time, or may differ from it."""
+
+    key: bytes
+    version: int | None
+    """The key's current version, or None if it is absent."""
+    action: Literal["put", "delete", "unknown"]
+    entry: Entry | None = None
+    reason: Reason | None = None
+
+    def ttl_s(self, now_ms: int) -> float | None:
+        """Return the TTL that gives the value to write its original expiry time."""
+        return max(self.entry.expires_at_ms - now_ms, 1) / 1000 if self.entry and self.entry.expires_at_ms else None
+
+
+class _State(NamedTuple):
+    """The state of a key at some time."""
+
+    entry: Entry | None
+    """None if the key was absent."""
+    doubt: Reason | None = None
+
+
+class Timeline:
+    def __init__(
+        self, history: History, pages: Iterable[bytes | None], current: Record | None, coverage: Coverage, now_ms: int
+    ) -> None:
+        """`pages` are the values of the history's first pages, with None for one that was deleted in the meantime."""
+        self.history, self.unsaved = history.including(current)
+        """`unsaved` has the current value, if it is large and the stored history lacks it."""
+        self._current = current if current is not None and current.value is not None else None
+        self._coverage = coverage
+        self._now_ms = now_ms
+        self._last_relation = self.history.before(current)
+        loaded = [decode_page(page) for page in takewhile(bool, pages) if page]
+        self._stored = [*self.history.entries, *(entry for page in loaded for entry in page)]
+        self._is_whole = history.is_complete or (history.pages_are_complete and len(loaded) == len(history.pages))
+        self.entries = self._stored[: count_within_limits(self._stored[: self.history.count], coverage, now_ms)]
+        """The entries that the history shows, newest first."""
+
+    @property
+    def is_owned(self) -> bool:
+        """True if a live registration or Consul session owns the key."""
+        if self._current is None:
+            return False
+        is_newest = self._last_relation[0] in (Before.PREVIOUS, Before.SAME_VALUE)
+        return (
+            (is_newest and self._stored[0].is_registration)
+            or ownership.is_held(self._current.content_type)
+            or ownership.is_session_state(self.history.key)
+        )
+
+    def step_to(self, at_ms: int, *, has_one_clock: bool) -> RollbackStep | None:
+        """Return what restores the key's state at this time, if anything. A "put" must still pass through settled().
+
+        `has_one_clock` is True in a file, where release 0.2 already gave a transaction one time.
+        """
+        state = self._state_at(at_ms) if has_one_clock or not self._may_split_transaction(at_ms) else None
+        current = None if self._current is None else Entry.of(self._current, 0)
+        entry = state and state.entry
+        if entry and current and entry.has_state_of(current) and (self.is_owned or entry.is_restorable(self._now_ms)):
+            return None
+        key, version = self.history.key, None if current is None else current.version
+        if self.is_owned:
+            return RollbackStep(key, version, "unknown", reason="owned")
+        if ownership.is_session_state(key):
+            return None
+        if state is None:
+            return RollbackStep(key, version, "unknown")
+        if entry is None or not entry.is_restorable(self._now_ms) or ownership.ends_with_session(entry.content_type):
+            return None if current is None else RollbackStep(key, version, "delete", reason=state.doubt)
+        return (
+            RollbackStep(key, version, "put", entry) if entry in self.entries else RollbackStep(key, version, "unknown")
+        )
+
+    def settled(self, step: RollbackStep, value: bytes | None) -> RollbackStep | None:
+        """Complete a "put" with its entry's value, which is None if the entry was removed in the meantime."""
+        assert step.entry is not None
+        if value is None:
+            return RollbackStep(step.key, step.version, "unknown")
+        entry = replace(step.entry, value=value, content_type=ownership.without_holder(step.entry.content_type))
+        current = self._current
+        was_held = entry.content_type != step.entry.content_type
+        if was_held and current is not None and (current.value, current.content_type) == (value, entry.content_type):
+            return None
+        return step._replace(entry=entry)
+
+    def _state_at(self, at_ms: int) -> _State | None:
+        """Return the key's state at a time, or None if it is unknown."""
+        relation, tombstone_ms = self._last_relation
+        following = Entry(0, max(self._now_ms, at_ms), None, before=relation, tombstone_ms=tombstone_ms)
+        for entry in self._stored:
+            if entry.time_ms <= at_ms:
+                return self._state_in(span_before(following, entry.time_ms), entry, at_ms)
+            following = entry
+        if self._is_whole and (not self.history.since_ms or self.history.since_ms <= at_ms):
+            return self._state_in(span_before(following, self.history.since_ms, is_first=True), None, at_ms)
+        for span in self.history.unchanged:
+            if (span.since_ms <= at_ms or not span.since_ms) and at_ms < span.until_ms:
+                return self._state_in(span, None if span.is_first else self._stored[0], at_ms)
+        return None
+
+    def _state_in(self, span: Span, entry: Entry | None, at_ms: int) -> _State | None:
+        coverage = self._coverage
+        is_covered_after = coverage.covers(at_ms, span.until_ms)
+        if entry is not None:
+            is_proven = span.before in (Before.PREVIOUS, Before.OLDER_RELEASE) or (
+                span.before is Before.SAME_VALUE and (is_covered_after or entry.before is Before.OLDER_RELEASE)
+            )
+            if is_proven or coverage.covers(span.since_ms, at_ms):
+                return _State(entry)
+        if span.before is Before.OLDER_RELEASE:
+            return _State(None, "older-release" if is_covered_after else "before-policy")
+        if span.before is not Before.ABSENT:
+            return None
+        is_remembered = entry is not None or at_ms >= coverage.forgotten_ms(span.until_ms)
+        if (is_covered_after and is_remembered) or 0 < span.tombstone_ms <= at_ms:
+            return _State(None)
+        first_ms = coverage.recorded[0][0] if coverage.recorded else FOREVER
+        has_no_trace = entry is None and not span.since_ms and not span.tombstone_ms
+        if has_no_trace and at_ms < first_ms and coverage.knows_all_since(first_ms, span.until_ms):
+            return _State(None, "before-policy")
+        return None
+
+    def _may_split_transaction(self, at_ms: int) -> bool:
+        """Return True if release 0.2 may have put this key's part of a transaction after the time, and the rest before.
+
+        It gave each entry the start time of its request, but raised that to the time of the key's previous entry.
+        """
+        return any(
+            entry.before is Before.OLDER_RELEASE
+            and entry.time_ms == previous.time_ms
+            and at_ms < entry.time_ms <= at_ms + OLDER_TRANSACTION_MS
+            for entry, previous in pairwise(self._stored)
+        )
+
+
+def may_have_changed_unrecorded(version: int, coverage: Coverage, at_ms: int, now_ms: int) -> bool:
+    """Return True if the plan must report a key as unknown that has this version and no history."""
+    return unix_ms_of(version) > at_ms and coverage.may_miss_changes(at_ms, now_ms)
