@@ -154,7 +154,7 @@ class Machine(RuleBasedStateMachine):
         times = [entry.time for entry in found]
         require(times == sorted(times, reverse=True), "the times of a history decrease", found)
         for entry, shown in zip(entries, found, strict=True):
-            if self.model.states[entry.commit.index].history_policy(key):
+            if entry.is_recorded:
                 self._check_time(entry, shown.time.timestamp())
 
     def _check_time(self, entry: Change, time: float) -> None:

@@ -64,9 +64,9 @@ class History(Keys):
     # -- entries ---------------------------------------------------------------------------------------------------
 
     def commit(self, changes: dict[str, Change]) -> None:
-        for key, change in changes.items():
-            if self.state.history_policy(key):
-                self.histories[key].recorded = [change, *self.entries(key)]
+        for key in filter(self.state.history_policy, changes):
+            changes[key] = replace(changes[key], is_recorded=True)
+            self.histories[key].recorded = [changes[key], *self.entries(key)]
         super().commit(changes)
         self.trim()
 
@@ -77,7 +77,7 @@ class History(Keys):
             return []
         if current is None or (recorded and recorded[0].commit is current.commit):
             return recorded
-        return [replace(current, token=None, owner=None), *recorded]
+        return [replace(current, token=None, owner=None, is_recorded=False), *recorded]
 
     def trim(self) -> None:
         """Remove the entries that exceed a limit of the policy in force. They never return."""
@@ -124,6 +124,9 @@ class History(Keys):
         history.lost_before = len(self.states) - 1
         return count
 
+    def erase_prefix_history(self, prefix: str) -> int:
+        return sum(self.erase_history(key) for key in self.state.values if key.startswith(prefix))
+
     # -- rollbacks -------------------------------------------------------------------------------------------------
 
     def rollback(self, key: str, version: Version, condition: Version | str | None) -> Any:
@@ -137,17 +140,13 @@ class History(Keys):
         return self.transact([Operation(kind, key, entry.value, entry.content_type, condition=condition)])[0]
 
     def is_owned(self, key: str) -> bool:
-        """Return True if a live registration wrote the key's current value under a history policy."""
-        current, recorded = self.current(key), self.histories[key].recorded
-        return bool(current and current.owner and current.owner.is_live and recorded and recorded[0] is current)
+        """Return True if the key's history shows that a registration wrote its current value."""
+        return bool(self.current(key) and self.entries(key) and self.entries(key)[0].owner)
 
     def value_to_restore(self, key: str, to: Moment) -> Change | None:
-        """Return the key's value at a moment, unless the value has expired since or its registration has ended."""
+        """Return the key's value at a moment, unless it has expired since. Only a registration writes its own value."""
         then = self.states[to.index].values.get(key)
-        if then is None or not then.is_live(self.now):
-            return None
-        was_recorded = self.states[then.commit.index].history_policy(key)
-        return None if then.owner and was_recorded and not then.owner.is_live else then
+        return then if then and then.is_live(self.now) and not (then.owner and then.is_recorded) else None
 
     def allowed_steps(self, key: str, to: Moment, tolerance_s: float) -> set[str]:
         """Return what a plan may say about a key: "nothing", "put", "delete", "unknown", "owned" or "before-policy".
@@ -155,6 +154,8 @@ class History(Keys):
         `tolerance_s` is how exactly the model knows the store's expiry times.
         """
         history, current, then = self.histories[key], self.current(key), self.value_to_restore(key, to)
+        if self.is_owned(key):
+            then = self.states[to.index].values.get(key)
         allowed = set()
         for same_expiry_s in (SAME_EXPIRY_S - tolerance_s, SAME_EXPIRY_S + tolerance_s):
             if _is_same(current, then, max(same_expiry_s, 0)):

@@ -87,7 +87,6 @@ class Model(History):
         """Delete the key, unless another client has overwritten it."""
         if self.holds_key(registration):
             self.transact([Operation("delete", registration.key)])
-        registration.is_live = False
         self.registrations.remove(registration)
 
     def _write_registered(self, registration: Registration) -> None:
@@ -123,8 +122,6 @@ class Model(History):
         Values keep their expiry times and get new versions, whereas history entries keep their old ones. All locks are
         free, all earlier fencing tokens are rejected, and no idempotency key is remembered.
         """
-        for registration in self.registrations:
-            registration.is_live = False
         self.registrations, self.granted_fences, self.remembered = [], set(), {}
         for lock in self.locks.values():
             lock.holders.clear()

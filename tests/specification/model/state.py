@@ -40,7 +40,6 @@ class Registration:
     value: bytes
     ttl: float
     renews_at: float
-    is_live: bool = True
 
 
 @dataclass(frozen=True)
@@ -54,6 +53,8 @@ class Change:
     expires_at: float | None = None
     token: str | None = None
     owner: Registration | None = None
+    is_recorded: bool = False
+    """True if the change was made under a history policy. Only then does the store know its time, token and owner."""
 
     def is_live(self, now: float) -> bool:
         return self.value is not None and (self.expires_at is None or now < self.expires_at)

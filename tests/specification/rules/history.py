@@ -40,6 +40,30 @@ class HistoryRules(WriteRules):
         self.check_history(key)
         self.check(lambda: self.model.erase_history(key), self.client.erase_history, key)
 
+    @step("Client.erase_prefix_history", when=had_policy, prefix=prefixes)
+    def erase_prefix_history(self, prefix: str) -> None:
+        self.check(lambda: self.model.erase_prefix_history(prefix), self.client.erase_prefix_history, prefix)
+
+    @step("Client.prefix_history", when=had_policy, prefix=prefixes, number=st.none() | picks)
+    def prefix_history(self, prefix: str, number: int | None) -> None:
+        since = None if number is None else pick(self.moments, number)
+        found = self.call(self.client.prefix_history, prefix, since and as_datetime(since))
+        if not self._has_no_history(prefix, "prefix_history", found):
+            expected = [
+                {"key": each.version.key, "version": each.version, "token": each.token}
+                | {"deleted": each.value is None, "size": None if each.value is None else len(each.value)}
+                for each in self.model.prefix_history(prefix, since)
+            ]
+            self.compare("prefix_history", expected, found)
+
+    def _has_no_history(self, prefix: str, what: str, result: Any) -> bool:
+        """Return True if the result is NotFound, which it may be only without any history under the prefix."""
+        if is_missing := isinstance(result, kvstore.NotFound):
+            covered = [key for key in KEYS if key.startswith(prefix)]
+            has_any = any(self.model.entries(key) or self.model.state.history_policy(key) for key in covered)
+            require(not has_any, f"{what} gave NotFound despite a history", result)
+        return is_missing
+
     @step("Client.rollback", when=had_policy, key=keys, number=picks, condition=conditions)
     def roll_back_key(self, key: str, number: int, condition: str | None) -> None:
         if versions := [each for each in self.model.versions if each.key == key and each.text]:
@@ -74,9 +98,7 @@ class HistoryRules(WriteRules):
             return
         outcomes: dict[str, list[str]] = {name: [] for name in ("put", "delete", "unknown", "owned", "rejected")}
         for key, action in plan.items():
-            outcome = (
-                "unknown" if action == "before-policy" and HAS_REASONS else action.replace("before-policy", "delete")
-            )
+            outcome = "unknown" if action == "before-policy" else action
             if outcome in ("put", "delete"):
                 refused = self.predict(lambda: self.model.apply_step(key, outcome, to))  # noqa: B023
                 outcome = "rejected" if isinstance(refused, Refused) else outcome
@@ -95,9 +117,7 @@ class HistoryRules(WriteRules):
         """Return the action of each key in the store's plan, or None if the store has no history to make one from."""
         steps = self.call(self.client.plan_rollback, prefix, as_datetime(to))
         covered = [key for key in KEYS if key.startswith(prefix)]
-        if isinstance(steps, kvstore.NotFound):
-            has_any = any(self.model.entries(key) or self.model.state.history_policy(key) for key in covered)
-            require(not has_any, f"{what} gave NotFound despite a history", steps)
+        if self._has_no_history(prefix, what, steps):
             return None
         require(isinstance(steps, list), f"{what} raised {type(steps).__name__}", steps)
         plan = {each.key: _action_of(each) for each in steps}
@@ -106,8 +126,6 @@ class HistoryRules(WriteRules):
         )
         for key in covered:
             allowed, action = self.model.allowed_steps(key, to, self.store.tolerance_s), plan.get(key, "nothing")
-            if not HAS_REASONS and action == "delete" and "before-policy" in allowed:
-                action = plan[key] = "before-policy"
             detail = f"for {key} at {to}: {steps}"
             require(action in allowed, f"{what} says {action} instead of {' or '.join(sorted(allowed))}", detail)
             self.seen[f"step {action}"] += 1
@@ -118,12 +136,11 @@ class HistoryRules(WriteRules):
                 then = self.model.value_to_restore(each.key, to)
                 state = {"value": then.value, "content_type": then.content_type, "expires_at": then.expires_at}
                 self.compare(f"{what}.entry", state, each.entry)
+                self.compare(f"{what}.ttl", then.expires_at and then.expires_at - self.model.now, each.ttl)
         return plan
 
 
-HAS_REASONS = hasattr(kvstore.RollbackStep, "reason")
 
 
 def _action_of(each: Any) -> str:
-    reason = getattr(each, "reason", None)
-    return reason if (each.action, reason) in (("unknown", "owned"), ("delete", "before-policy")) else each.action
+    return each.reason if (each.action, each.reason) in (("unknown", "owned"), ("delete", "before-policy")) else each.action
