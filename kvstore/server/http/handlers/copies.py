@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, cast
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
@@ -14,7 +14,7 @@ from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import Failure, failure_problem
+from kvstore.server.http.responses.failures import register_problem
 from kvstore.server.http.responses.response import Response, json_response
 
 MARK_BYTES_MAX = 1_024
@@ -70,5 +70,4 @@ def _register(context: RequestContext, key: bytes, verb: str) -> Iterator[Regist
     try:
         yield context.service.backend.register(REGISTER_PREFIX + key)
     except RegisterError as error:
-        advice = "It is safe to repeat the request."
-        raise failure_problem(cast(Failure, error.reason), verb, unknown_advice=advice) from None
+        raise register_problem(error, verb, "It is safe to repeat the request.") from None

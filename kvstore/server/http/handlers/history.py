@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any, cast
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
@@ -23,7 +23,7 @@ from kvstore.server.auth.permissions import NameRange, Permission
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import Failure, failure_problem
+from kvstore.server.http.responses.failures import register_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
@@ -189,7 +189,7 @@ def _errors(verb: str) -> Iterator[None]:
             "outcome-unknown", f"Outcome unknown: too few replicas replied. {REPEAT}", outcome="unknown"
         ) from None
     except RegisterError as error:
-        raise failure_problem(cast(Failure, error.reason), verb) from None
+        raise register_problem(error, verb) from None
 
 
 def _no_history() -> Problem:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
-from typing import Annotated, cast
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
@@ -28,7 +28,7 @@ from kvstore.server.auth.tokens import TokenRecord
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import Failure, failure_problem
+from kvstore.server.http.responses.failures import register_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 
@@ -262,7 +262,7 @@ def _token_table(context: RequestContext, verb: str, advice: str = "") -> Iterat
     try:
         yield context.service.backend.register(TOKENS_KEY)
     except RegisterError as error:
-        raise failure_problem(cast(Failure, error.reason), verb, unknown_advice=advice) from None
+        raise register_problem(error, verb, advice) from None
 
 
 def _describe_token(token: TokenRecord, now_ms: int) -> dict[str, object]:

@@ -100,6 +100,9 @@ class RequestOwner(Protocol):
     def dispatch_call(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
         """Handle one of the sub-requests in a `POST /v1/calls` request."""
 
+    def reject(self, context: RequestContext, error: Exception) -> None:
+        """End a request with the response for an exception. Every exception of a handler must end up here."""
+
     def finish(self, context: RequestContext, response: Response | None) -> None:
         """Do the bookkeeping for a request that has ended. `response` is None if the client has disconnected."""
 
@@ -295,8 +298,9 @@ class RequestContext:
         try:
             response = build(*arguments)
         except Exception as error:
-            response = self.error_response(error)
-        self.send(response)
+            self._dispatcher.reject(self, error)
+        else:
+            self.send(response)
 
     def run_in_task(self, work: Awaitable[Response | None]) -> None:
         """Await `work` in a new task, and send its response or error. Synchronous handlers use this method to wait.
@@ -314,7 +318,7 @@ class RequestContext:
                 elif (replay := self.begin_replay(error)) is not None:
                     self.run_in_task(replay)
                 else:
-                    self.send(self.error_response(error))
+                    self._dispatcher.reject(self, error)
 
         self.service.tasks.spawn(run(), "handle a request")
 
@@ -349,7 +353,7 @@ class RequestContext:
         self._dispatcher.finish(self, response)
 
     def error_response(self, error: Exception) -> Response:
-        """Return the error response for any exception that was raised while handling the request."""
+        """Return the response for a KvstoreError, or the 500 response for a bug. To end a request, raise instead."""
         request = self.request
         if isinstance(error, KvstoreError):
             problem = Problem.from_error(error)

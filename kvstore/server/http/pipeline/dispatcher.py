@@ -189,7 +189,7 @@ class Dispatcher:
                 context.body = body
                 context.run_in_task(replay)
             else:
-                self._rejections.reject(context, error)
+                self.reject(context, error)
 
     # -- Requests that aiohttp parsed --------------------------------------------------------------------------------
 
@@ -227,7 +227,7 @@ class Dispatcher:
             if (replay := context.begin_replay(error)) is not None:
                 await self._serve(context, replay)
             else:
-                self._rejections.reject(context, error)
+                self.reject(context, error)
 
     async def _admit_and_handle(self, context: RequestContext) -> Response | None:
         request = context.request = to_origin_form(context.aiohttp_request, self.service.scheme)
@@ -251,6 +251,9 @@ class Dispatcher:
         return response
 
     # -- The end of a request ----------------------------------------------------------------------------------------
+
+    def reject(self, context: RequestContext, error: Exception) -> None:
+        self._rejections.reject(context, error)
 
     def finish(self, context: RequestContext, response: Response | None) -> None:
         """Update the counters, metrics and logs for an ended request, and add the common headers to its response.

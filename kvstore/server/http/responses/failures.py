@@ -8,6 +8,7 @@ from kvstore.api.error_mapping import conflict_error
 from kvstore.api.sessions import version_lost_error
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model import requests
+from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.errors import Outcome
 from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused, overloaded
@@ -82,6 +83,13 @@ def failure_problem(
             return idempotency_key_reused() if outcome.is_id_reused else _unknown_problem(outcome, verb, unknown_advice)
         case _:
             assert_never(outcome)
+
+
+def register_problem(error: RegisterError, verb: str, unknown_advice: str = READ_BEFORE_RETRY) -> Problem:
+    """Return the HTTP error for a failed read or update of an internal key, as failure_problem() does."""
+    return failure_problem(
+        error.reason if isinstance(error.reason, Failure) else error, verb, requests.ALWAYS, unknown_advice
+    )
 
 
 def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Problem:
