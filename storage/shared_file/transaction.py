@@ -142,6 +142,10 @@ class ReadTransaction:
         """Return the keys of the records that registers() would return, without reading or verifying those."""
         return [key for (key,) in self._connection.execute(schema.SCAN_REGISTER_KEYS, (first, bound, limit)).fetchall()]
 
+    def copy_pages(self, target: sqlite3.Connection) -> None:
+        """Replace the contents of another database with those of the file."""
+        self._connection.backup(target)
+
     def last_version(self) -> int:
         """Return the highest version that was assigned to a committed write. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_FILE).fetchone()
@@ -180,6 +184,11 @@ class WriteTransaction(ReadTransaction):
             physical = 0
         self._last_version = max(physical, last + 1)
         return self._last_version
+
+    def skip_versions(self, version: int) -> None:
+        """Make all later versions in this file higher than `version`."""
+        self.is_dirty = True
+        self._last_version = max(version, self._last_version or self.last_version())
 
     def put(self, key: bytes, record: Record) -> None:
         """Store a key's record. If the record is a tombstone without fencing tokens, delete the key's row instead."""

@@ -43,6 +43,7 @@ _per_side_credentials = combine_options(
 )
 @option("--check", "--check-only", "only_checks", is_flag=True, help="Only compare FROM and TO, and write nothing.")
 @option("--delete", is_flag=True, help="Delete the keys that exist in TO but not in FROM.")
+@option("--policies", is_flag=True, help="Also copy, compare and delete policies. Needs the admin permission.")
 @option(
     "--accept-source",
     metavar="[ID]",
@@ -76,6 +77,7 @@ def copy_command(
     follow: bool,
     only_checks: bool,
     delete: bool,
+    policies: bool,
     accept_source: str | None,
     metrics: HostPort | None,
     timeout: float | None,
@@ -94,6 +96,9 @@ def copy_command(
     and access tokens are not copied. Afterwards every key is compared, and the exit code is 9 if a key differs or was
     rejected. To resume an interrupted copy, run the same command again. If FROM was replaced or has gone back to an
     earlier state, the copy stops before it writes, with exit code 4.
+
+    Policies and history go into a backup, and from a backup into a new file. Any other copy leaves out the history, and
+    also the policies unless you pass --policies.
 
     To use a different access token for each side, set KVSTORE_FROM_TOKEN and KVSTORE_TO_TOKEN.
     """
@@ -118,7 +123,16 @@ def copy_command(
         if follow and "backup" in (source_location.kind, target_location.kind):
             raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
         job = run.CopyJob(
-            source_location, target_location, prefix, follow, only_checks, delete, timeout, metrics, accept_source
+            source_location,
+            target_location,
+            prefix,
+            follow,
+            only_checks,
+            delete,
+            timeout,
+            metrics,
+            accept_source,
+            policies,
         )
         report = job.run()
     render.show_copy_report(report, options.output, only_checks=only_checks)

@@ -9,7 +9,7 @@ from kvstore.tools.copy.report import CopyReport, Differences
 
 
 def show_copy_report(report: CopyReport, output: str | None, *, only_checks: bool) -> None:
-    """Print the differences and totals of a copy. Raises CommandFailed if a key differs or the target rejected one."""
+    """Print the differences and totals of a copy. Raises CommandFailed if anything differs or was rejected."""
     different = report.different
     kept = report.kept
     rejected = report.refused
@@ -17,12 +17,20 @@ def show_copy_report(report: CopyReport, output: str | None, *, only_checks: boo
     _show_differences(kept)
     if kept.count:
         note("kvstore: keys that exist only in TO were kept; use --delete to remove them")
+    policy_problems = report.different_policies
+    for prefix, difference in (policy_problems | dict.fromkeys(report.kept_policies, "only in the target")).items():
+        note(f"{difference}: the policy of {prefix!r}")
+    if report.kept_policies:
+        note("kvstore: policies that exist only in TO were kept; use --delete to remove them")
     fields: dict[str, object] = {"keys": report.keys}
     if not only_checks:
         fields |= {"written": report.written, "deleted": report.deleted, "kept": kept.count, "refused": len(rejected)}
     fields |= {"checked": report.checked, "different": different.count}
     if wants_json(output):
         fields["problems"] = different.examples | {key: error.detail for key, error in rejected.items()}
+    if report.policies is not None:
+        fields |= {"policies": report.policies, "different_policies": len(policy_problems)}
+        fields |= {"policy_problems": policy_problems} if wants_json(output) else {}
     show_fields(fields, output)
     if rejected:
         are_all_denied = all(isinstance(error, NotAllowed) for error in rejected.values())
@@ -37,6 +45,8 @@ def show_copy_report(report: CopyReport, output: str | None, *, only_checks: boo
             else ", because one side changed during the copy. Stop its writers, or use --follow if neither is a backup."
         )
         raise CommandFailed(f"FROM and TO differ in {different.count:,} of their keys{advice}", ExitCode.VIOLATION)
+    if policy_problems:
+        raise CommandFailed(f"FROM and TO differ in {len(policy_problems):,} of their policies", ExitCode.VIOLATION)
 
 
 def _show_differences(differences: Differences) -> None:

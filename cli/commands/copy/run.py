@@ -14,8 +14,10 @@ import click
 from kvstore.api.addresses import HostPort, parse_endpoints
 from kvstore.api.connection_problems import CERTIFICATE, connection_problem
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
+from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.commands.copy.guarding import guarding_source
+from kvstore.cli.commands.copy.policy_access import require_policy_access
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import check_progress, summarize_backup
 from kvstore.cli.common.backups.snapshot import save_snapshot
@@ -24,11 +26,12 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error, e
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain
-from kvstore.tools.copy.backup_source import BackupSource, merge, save
+from kvstore.tools.copy.backup_source import BackupSource, merge, restore_into_file, save, save_file
 from kvstore.tools.copy.checkpoint import CopyCheckpoint, UnknownCheckpointVersion
 from kvstore.tools.copy.copier import Copier, check
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.follower import Follower
+from kvstore.tools.copy.policies import PolicyCopier, compare_policies
 from kvstore.tools.copy.report import CopyReport
 from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard, allow_reverse_copy
 from kvstore.tools.copy.source_records import SourceRecords
@@ -36,8 +39,16 @@ from kvstore.tools.copy.source_records import SourceRecords
 COMPLETE_STATUS = "the copy is complete"
 UNFINISHED_COPY_STATUS = "the copy is not complete; run the same command again to resume"
 UNFINISHED_BACKUP_STATUS = "the backup is not complete; run the same command again to start over"
-SCOPE_NOTICE = (
-    "copying values, content types and TTLs; versions, locks, fencing tokens, votes and access tokens are not copied"
+_NOT_COPIED = "history, versions, locks, fencing tokens, votes and access tokens are not copied"
+SCOPE_NOTICE = f"copying values, content types and TTLs; policies (see --policies), {_NOT_COPIED}"
+POLICIES_SCOPE_NOTICE = f"copying values, content types, TTLs and policies; {_NOT_COPIED}"
+FULL_SCOPE_NOTICE = (
+    "copying values, content types, TTLs, policies and history; versions, locks, fencing tokens, votes and access "
+    "tokens are not copied"
+)
+HISTORY_LEFT_NOTICE = (
+    "the backup has policies or history; to get both back, copy it without --prefix into a new file, or load it into a "
+    "new cluster with `kvstore restore`"
 )
 RETRY_NOTICE_INTERVAL_S = 5.0
 """The minimum time between two messages about retries, so that an outage does not flood the terminal."""
@@ -58,6 +69,7 @@ class CopyJob:
     metrics_address: HostPort | None = None
     accepted_source: str | None = None
     """The value of --accept-source."""
+    with_policies: bool = False
 
     def run(self) -> CopyReport:
         """Run the copy or the comparison, and return its report.
@@ -87,7 +99,10 @@ class CopyJob:
             self._listener = stack.enter_context(_listen(self.metrics_address)) if self.metrics_address else None
             source = await self._open(self.source, stack)
             if self.only_checks:
-                await check(source, await self._open(self.target, stack), self._report)
+                target = await self._open(self.target, stack)
+                await check(source, target, self._report)
+                if self.with_policies:
+                    await compare_policies(source, target, self._report)
             elif self.target.kind == "backup":
                 await self._copy_to_backup(source, Path(self.target.address))
             else:
@@ -121,10 +136,12 @@ class CopyJob:
             raise _command_error(
                 error, _credentials_advice(error, location.role), f"Cannot open {location.role}: "
             ) from None
+        if self.with_policies and (self.only_checks or self.target.kind != "backup" or location.kind == "engine"):
+            await require_policy_access(location, endpoint, self._progress.print_line)
         return endpoint
 
     async def _copy_to_backup(self, source: StoreEndpoint | BackupSource, path: Path) -> None:
-        """Write a backup file by merging a chain of backups, taking a cluster snapshot, or reading a store's keys."""
+        """Write a backup file by merging a chain of backups, taking a snapshot, or reading an engine's keys."""
         report = self._report
         credentials = self.source.credentials
         key = self.target.encryption_key
@@ -138,6 +155,10 @@ class CopyJob:
         elif self.source.kind == "cluster":
             async with BulkNodes(parse_endpoints(self.source.address, credentials.scheme), credentials) as nodes:
                 backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix, key)
+        elif isinstance(source.store, FileStore):
+            report.print_line(POLICIES_SCOPE_NOTICE if self.prefix else FULL_SCOPE_NOTICE)
+            signals.set_change_status(UNFINISHED_BACKUP_STATUS)
+            backup = await save_file(source.store, self.prefix, self.timeout_s, path, report, key)
         else:
             report.print_line(SCOPE_NOTICE)
             signals.set_change_status(UNFINISHED_BACKUP_STATUS)
@@ -161,17 +182,34 @@ class CopyJob:
             ):  # If the target rejects the probe, the copy shows whether it rejects keys too.
                 if await source.is_same_as(target):
                     raise click.UsageError(SAME_STORE_MESSAGE)
-        self._report.print_line(SCOPE_NOTICE)
         signals.set_change_status(UNFINISHED_COPY_STATUS)
+        restored = await self._restore_or_announce_scope(source, target)
+        policies = PolicyCopier(source, target, self._report, deletes=self.deletes) if self.with_policies else None
         with closing(self._open_checkpoint()) as checkpoint:
-            copier = Copier(source, target, checkpoint, self._report, deletes=self.deletes)
+            copier = Copier(source, target, checkpoint, self._report, deletes=self.deletes, policies=policies)
             if isinstance(source, StoreEndpoint):
                 await self._copy_between_stores(source, copier, checkpoint)
             else:
                 await copier.run()
+                self._report.written += restored
             if self._report.is_complete:
                 checkpoint.delete()
                 signals.set_change_status(COMPLETE_STATUS)
+
+    async def _restore_or_announce_scope(self, source: StoreEndpoint | BackupSource, target: StoreEndpoint) -> int:
+        """Say what the copy includes, and restore a backup with policies or history if the target is an empty file.
+
+        Return the number of restored keys.
+        """
+        notices = [POLICIES_SCOPE_NOTICE if self.with_policies else SCOPE_NOTICE]
+        restored = None
+        if isinstance(source, BackupSource) and source.has_policies_or_history:
+            if isinstance(target.store, FileStore) and not self.prefix:
+                restored = await restore_into_file(source, target.store, self.timeout_s)
+            notices = [*notices, HISTORY_LEFT_NOTICE] if restored is None else [FULL_SCOPE_NOTICE]
+        for notice in notices:
+            self._report.print_line(notice)
+        return restored or 0
 
     async def _copy_between_stores(self, source: StoreEndpoint, copier: Copier, checkpoint: CopyCheckpoint) -> None:
         """Run a copy whose source can change, and stop it if that source is replaced or goes back."""

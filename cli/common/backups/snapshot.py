@@ -13,7 +13,7 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import LENGTH_MAX, chain_blocks, differences
 from kvstore.tools.backup.encryption import EncryptionKey
-from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupWriter, entries_under, omitted_by_prefix
+from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupWriter
 from kvstore.tools.backup.snapshot_client import SnapshotDownload
 
 SNAPSHOT_ATTEMPTS = 12
@@ -80,10 +80,10 @@ async def _write_snapshot(
         path = path_for_time(download.snapshot.moment_ms)
         base = _base_reference(base_chain, path, snapshot.cluster_id)
         header = BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)
-        with BackupWriter(path, header, key) as writer:
+        with BackupWriter(path, header, key, prefix) as writer:
             async for block in differences(chain_blocks(base_chain), download.blocks(show_progress)):
-                writer.add_block(entries_under(prefix, block))
-            writer.trailer.omitted = (*sorted(download.omitted), *omitted_by_prefix(prefix))
+                writer.add_block(block)
+            writer.trailer.omitted = tuple(sorted(download.omitted))
             backup = writer.finish(check_progress(progress, path))
         download.is_saved = not prefix
     return backup

@@ -27,6 +27,7 @@ from kvstore.backends import local_ops
 from kvstore.backends.events import EventBatch
 from kvstore.backends.file import entries, idempotency, snapshots, watch
 from kvstore.backends.file import listing as file_listing
+from kvstore.backends.file.backups import FileBackups
 from kvstore.backends.file.boot_id import monotonic_clock_id
 from kvstore.backends.file.copy_state import FileCopyState
 from kvstore.backends.file.entries import NeedsWriteTransaction
@@ -43,8 +44,8 @@ from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.threads import may_wait_for_threads
 from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
-from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks import state as lock_state
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.outcomes import BreakResult
@@ -226,6 +227,10 @@ class FileStore(LocalStore):
     def copy_state(self, prefix: str, timeout_s: float) -> FileCopyState:
         read, write = partial(self._read, timeout_s=timeout_s), partial(self._write, timeout_s=timeout_s)
         return FileCopyState(self._file.path, read, write, prefix)
+
+    def backups(self, timeout_s: float) -> FileBackups:
+        read, write = partial(self._read, timeout_s=timeout_s), partial(self._write, timeout_s=timeout_s)
+        return FileBackups(read, write, self._clock.wall_ms)
 
     def _consistency_level(self, options: CallOptions) -> Level:
         level = Level.STRONG if options.consistency is None else validation.level(options.consistency)

@@ -34,6 +34,7 @@ from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, S
 from kvstore.storage.fsync import sync_parent_directories
 from kvstore.tools.backup import file_locks
 from kvstore.tools.backup.encryption import KEY_CHECK_BYTES, SALT_BYTES, EncryptionKey, FrameCipher
+from kvstore.tools.backup.prefix_filter import PrefixFilter
 
 MAGIC_PREFIX = b"kvstore backup "
 MAGIC = MAGIC_PREFIX + b"1\n"
@@ -140,16 +141,6 @@ def _entry_sizes(entries: Sequence[SnapshotEntry]) -> list[int]:
     ]
 
 
-def entries_under(prefix: str, entries: list[SnapshotEntry]) -> list[SnapshotEntry]:
-    encoded = prefix.encode()
-    return [entry for entry in entries if entry.key.startswith(encoded)] if prefix else entries
-
-
-def omitted_by_prefix(prefix: str) -> tuple[str, ...]:
-    """Return the note, stored in a backup's trailer, that says that the backup has only the keys under `prefix`."""
-    return (f"all but the keys that begin with {prefix!r}",) if prefix else ()
-
-
 def is_backup(path: Path) -> bool:
     """Return True if `path` is a file that starts with the backup signature. Raise OSError if it cannot be read."""
     if not path.is_file():
@@ -205,8 +196,8 @@ class BackupWriter:
     The data goes to a temporary file, and only finish() renames it to the final path. Any method can raise OSError.
     """
 
-    def __init__(self, path: Path, header: BackupHeader, key: EncryptionKey | None = None) -> None:
-        """Create the temporary file, which is encrypted if a key is given.
+    def __init__(self, path: Path, header: BackupHeader, key: EncryptionKey | None = None, prefix: str = "") -> None:
+        """Create the temporary file, which is encrypted if a key is given, and gets only the keys under `prefix`.
 
         Raises BackupError if `path` exists and is neither a backup nor an empty file. Raises KeyMismatch if there is no
         key and `path` is an encrypted backup, because a scheduled job may have lost its key setting.
@@ -225,6 +216,7 @@ class BackupWriter:
         self._digest = sha256()
         self._bytes = 0
         self.trailer = BackupTrailer()
+        self._filter = PrefixFilter(prefix, header.moment_ms)
         self._entries: list[SnapshotEntry] = []
         self._key = key
         self._cipher: FrameCipher | None = None
@@ -245,6 +237,7 @@ class BackupWriter:
 
     def add_block(self, entries: Sequence[SnapshotEntry]) -> None:
         """Append entries to the backup. Each key must sort after all earlier keys, in byte order."""
+        entries = self._filter.apply(entries)
         self.trailer.count(entries)
         # offsets[i] is the number of bytes before entries[i], counted from the start of the unfinished frame.
         offsets = list(accumulate(_entry_sizes(entries), initial=self._bytes))
@@ -264,6 +257,7 @@ class BackupWriter:
         Raises CorruptBackup if the verification fails.
         """
         self._write(self._entries)
+        self.trailer.omitted += self._filter.omitted
         self._write(self.trailer)
         self._file.flush()
         os.fsync(self._file.fileno())

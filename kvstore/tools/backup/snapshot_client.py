@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -16,12 +16,12 @@ from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, RestorePart, Snapshot
+from kvstore.cluster.model.snapshot_bodies import RestorePart, Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
-from kvstore.tools.backup.chain import chain_entries
-from kvstore.tools.backup.file import FRAME_BYTES, Backup, OnProgress, entry_size
+from kvstore.tools.backup.chain import chain_entries, in_blocks
+from kvstore.tools.backup.file import Backup, OnProgress
 
 BEGIN_TIMEOUT_S = 10.0
 """How long to retry the request that starts a snapshot or a restore."""
@@ -140,26 +140,13 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
         on_written(entries)
 
     await send((), BEGIN_TIMEOUT_S)
-    await for_each_concurrently(_parts(chain_entries(chain)), send, CONCURRENT_PARTS)
+    await for_each_concurrently(in_blocks(chain_entries(chain)), send, CONCURRENT_PARTS)
     await _post(nodes, RESTORE, replace(part, is_last=True), dict, STEP_TIMEOUT_S)
 
 
 async def accept_partial(nodes: Nodes) -> bool:
     """End an unfinished restore and keep what it wrote. Return False if there was none. Raises KvstoreError."""
     return (await _post(nodes, ACCEPT_PARTIAL, {}, dict[str, bool], BEGIN_TIMEOUT_S))["accepted"]
-
-
-def _parts(entries: Iterable[SnapshotEntry]) -> Iterator[tuple[SnapshotEntry, ...]]:
-    part = []
-    size = 0
-    for entry in entries:
-        part.append(entry)
-        size += entry_size(entry)
-        if size > FRAME_BYTES or len(part) == ENTRIES_MAX:
-            yield tuple(part)
-            part = []
-            size = 0
-    yield tuple(part)
 
 
 async def _post(nodes: Nodes, path: str, body: object, kind: type[T], timeout_s: float) -> T:

@@ -5,26 +5,24 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import takewhile
 from math import inf
 from pathlib import Path
 from time import monotonic
 
 from kvstore.api import validation
+from kvstore.backends.file.store import FileStore
+from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
+from kvstore.cluster.model.policies import POLICIES_KEY, PolicyTable
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
-from kvstore.tools.backup.chain import chain_blocks, chain_entries
+from kvstore.tools.backup.chain import chain_blocks, chain_entries, in_blocks
 from kvstore.tools.backup.encryption import EncryptionKey
-from kvstore.tools.backup.file import (
-    FRAME_BYTES,
-    Backup,
-    BackupHeader,
-    BackupWriter,
-    entries_under,
-    entry_size,
-    omitted_by_prefix,
-)
+from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter, entry_size
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyState, Pages
 from kvstore.tools.copy.report import CopyReport
@@ -64,6 +62,16 @@ class BackupSource:
             await asyncio.sleep(0)
         return total
 
+    async def policies(self) -> PolicyTable:
+        return PolicyTable.decode(next((item.value for item in self._internal() if item.key == POLICIES_KEY), None))
+
+    @property
+    def has_policies_or_history(self) -> bool:
+        return any(entry.key.startswith(POLICY_AND_HISTORY_KEYS) for entry in self._internal())
+
+    def _internal(self) -> Iterator[SnapshotEntry]:
+        return takewhile(lambda entry: entry.key < AFTER_INTERNAL_KEYS, chain_entries(self.chain))
+
     def entries(self) -> Iterator[SnapshotEntry]:
         """Return the backup's entries under the prefix.
 
@@ -80,12 +88,36 @@ def merge(source: BackupSource, path: Path, key: EncryptionKey | None = None) ->
     """
     last = source.chain[-1]
     with BackupWriter(
-        path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id), key
+        path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id), key, source.prefix
     ) as writer:
         for block in chain_blocks(source.chain):
-            writer.add_block(entries_under(source.prefix, block))
-        writer.trailer.omitted = (*last.trailer.omitted, *omitted_by_prefix(source.prefix))
+            writer.add_block(block)
+        writer.trailer.omitted = last.trailer.omitted
         return writer.finish()
+
+
+async def restore_into_file(source: BackupSource, target: FileStore, timeout_s: float) -> int | None:
+    """Restore a whole backup with its policies and history into an empty file, and return the number of keys.
+
+    Return None if the file is not empty. Backup.check() must have been called on each backup.
+    """
+    highest_version = max(backup.trailer.version for backup in source.chain)
+    return await target.backups(timeout_s).restore(partial(chain_entries, source.chain), highest_version)
+
+
+async def save_file(
+    source: FileStore, prefix: str, timeout_s: float, path: Path, report: CopyReport, key: EncryptionKey | None
+) -> Backup:
+    """Write a backup of an embedded file at one moment, with its policies and history."""
+    async with source.backups(timeout_s).snapshot() as snapshot:
+        with BackupWriter(path, BackupHeader(secrets.token_hex(16), snapshot.moment_ms), key, prefix) as writer:
+            for block in in_blocks(snapshot.entries(prefix)):
+                writer.add_block(block)
+                report.advance("copying", writer.trailer.keys)
+                await asyncio.sleep(0)  # The event loop must handle Ctrl-C.
+            if count := snapshot.corrupt_records:
+                writer.trailer.omitted = (f"{count:,} records of policies or history, which are corrupt in the file",)
+            return writer.finish()
 
 
 async def save(source: StoreEndpoint, path: Path, report: CopyReport, key: EncryptionKey | None = None) -> Backup:
@@ -96,7 +128,7 @@ async def save(source: StoreEndpoint, path: Path, report: CopyReport, key: Encry
     now_ms = SystemClock().wall_ms()
     offset_s = _monotonic_offset_s()
     version = ballot_of(now_ms, 0, 0)
-    with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms), key) as writer:
+    with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms), key, source.prefix) as writer:
         async for page in source.pages():
             block = []
             for item in page:
@@ -112,7 +144,6 @@ async def save(source: StoreEndpoint, path: Path, report: CopyReport, key: Encry
             writer.add_block(block)
             report.written = writer.trailer.keys
             report.advance("copying", report.written)
-        writer.trailer.omitted = omitted_by_prefix(source.prefix)
         return writer.finish()
 
 

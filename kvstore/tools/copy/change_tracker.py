@@ -1,8 +1,8 @@
 """Watches the source of `kvstore copy --follow` for changed keys, and confirms at the end that none was missed.
 
-A watch that has gone quiet may still have undelivered events, so drain() makes sure in one of two ways. If the store's
-events have ids, it resumes the watch from the last id until the store reports that the watch is up to date. Other
-stores deliver events in write order, so it writes a temporary key and waits for that key's event.
+A watch that has gone quiet may still have undelivered events, so catch_up() makes sure in one of two ways. If the
+store's events have ids, it resumes the watch from the last id until the store reports that the watch is up to date.
+Other stores deliver events in write order, so it writes a temporary key and waits for that key's event.
 """
 
 from __future__ import annotations
@@ -72,7 +72,12 @@ class ChangeTracker:
         return keys
 
     async def drain(self) -> None:
-        """Wait until the watch on the source store has delivered all outstanding events, and then stop the watch.
+        """Catch up with the source, and then stop the watch."""
+        await self.catch_up()
+        await self._tasks.cancel_all()
+
+    async def catch_up(self) -> None:
+        """Wait until the watch on the source store has delivered all outstanding events.
 
         Afterwards, take() returns the key of every write that was acknowledged before this call. If events may have
         been missed, `has_gap` is True instead.
@@ -82,7 +87,6 @@ class ChangeTracker:
                 await (self._resume() if self._last_event_id else self._send_probe())
         except TimeoutError:
             raise ReadTimedOut("Timeout: the source did not report its latest changes in time.") from None
-        await self._tasks.cancel_all()
 
     async def _resume(self) -> None:
         await self._tasks.cancel_all()

@@ -16,7 +16,8 @@ from kvstore.errors import KvstoreError
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyPair, PageBoundaries, Pages, merge_listings
-from kvstore.tools.copy.report import CopyReport, Differences
+from kvstore.tools.copy.policies import PolicyCopier
+from kvstore.tools.copy.report import CopyReport, Differences, is_too_large
 
 CONCURRENT_BATCHES = 3
 """How many batches of keys a copy sends at once.
@@ -69,6 +70,7 @@ class Copier:
         report: CopyReport,
         *,
         deletes: bool,
+        policies: PolicyCopier | None = None,
     ) -> None:
         """Prepare a copy. If `deletes` is True, all keys that exist only in the target are deleted."""
         self._source = source
@@ -76,6 +78,7 @@ class Copier:
         self._deletes = deletes
         self.target = target
         self.report = report
+        self.policies = policies
         self._recorded_equal_keys = False
         """Whether the checkpoint file already lists the keys that were equal in source and target from the start."""
         self._boundaries: list[str] = []
@@ -85,11 +88,13 @@ class Copier:
         """Copy the keys that differ between source and target, and then compare all keys again.
 
         The second pass copies any new differences too. If it found some, a third pass only reports those that remain. A
-        pass that finds no difference ends the copy.
+        pass that finds no difference is the last one. The policies follow the keys.
         """
         if await self.copy() and await self._run_pass("checking"):
             async for pairs in self.differing("checking again"):
                 self.report.different.add(pairs)
+        if self.policies:
+            await self.policies.copy()
 
     async def copy(self) -> int:
         """Copy every key that differs between source and target once, and return the number written or deleted.
@@ -153,6 +158,9 @@ class Copier:
         """Write or delete each key so that the target matches the source, and count the results in the report."""
         self._checkpoint.record(pair.wanted for pair in pairs if pair.wanted)
         refused = await self.target.write(pairs)
+        if self.policies and any(map(is_too_large, refused.values())):
+            await self.policies.raise_limits()
+            refused = await self.target.write([pair for pair in pairs if pair.key in refused])
         for pair in pairs:
             if pair.key in refused:
                 self.report.record_refusal(pair.key, refused[pair.key])

@@ -23,8 +23,10 @@ from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
 from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
+from kvstore.backends.history import history_store_of
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import BatchResults, CallOptions, ListOptions, Store
+from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
@@ -265,6 +267,23 @@ class StoreEndpoint:
             return [await self.store.write(operations[0], self._options)]
         except KvstoreError as error:
             return [error]
+
+    async def policies(self) -> PolicyTable:
+        """Return the policies that the access token may manage. Raises Unsupported if the store cannot have any."""
+        listed = await self.retry(history_store_of(self.store, self._options.timeout_s).policies)
+        return PolicyTable(
+            {
+                item.prefix.encode(): Policy(
+                    item.keep_versions or 0, round(1000 * (item.keep_for or 0)), item.value_bytes_max or 0
+                )
+                for item in listed
+            }
+        )
+
+    async def write_policy(self, prefix: str, policy: Policy | None, timeout_s: float) -> None:
+        """Set the policy of a prefix, or remove it if `policy` is None, without retries."""
+        history = history_store_of(self.store, min(timeout_s, self.timeout_s))
+        await (history.remove_policy(prefix) if policy is None else history.set_policy(prefix, policy))
 
     async def retry(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
         """Call `attempt` until it succeeds or the timeout expires.

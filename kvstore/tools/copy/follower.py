@@ -14,9 +14,10 @@ from time import monotonic
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.tools.copy.change_tracker import ChangeTracker
 from kvstore.tools.copy.copier import CONCURRENT_BATCHES, Copier
-from kvstore.tools.copy.endpoint import StoreEndpoint
+from kvstore.tools.copy.endpoint import TRANSIENT_ERRORS, StoreEndpoint
 from kvstore.tools.copy.lag import ReplicationLag
 from kvstore.tools.copy.pairs import CHUNK_BYTES, KeyPair
+from kvstore.tools.copy.report import is_too_large
 
 KEYS_MIN = 2
 """The initial and minimum number of keys that are read in one batch."""
@@ -28,6 +29,11 @@ SYNC_INTERVAL_S = 0.5
 
 Copying even one changed key takes several requests, so it is cheaper to collect many keys first.
 """
+POLICY_INTERVAL_S = 0.5
+"""How often the policies are compared, because a watch does not report their changes."""
+POLICY_TIMEOUT_S = 2.0
+POLICY_RETRY_S = 10.0
+"""A cluster rejects policies while a member is down. Keys wait during an attempt, so attempts are short and rare."""
 CAUGHT_UP_S = 2.0
 """`copy --follow` reports that the target has caught up once copying all newly changed keys takes less than this."""
 GRACE_S = 1.0
@@ -48,6 +54,9 @@ class Follower:
         self._changes = ChangeTracker(source)
         self._batch_size = KEYS_MIN
         self._finish_requested_s = inf
+        self._policies_copied_s = -inf if copier.policies else inf
+        """The monotonic time at which the target was last known to have the source's policies."""
+        self._next_policy_check_s = -inf
         self.has_caught_up = False
         self.lag = ReplicationLag(source, copier.target)
 
@@ -66,20 +75,26 @@ class Follower:
             if changes.has_gap:
                 await self._compare()
             await self._sync_keys(changes.take())
+        if self._copier.policies:
+            await self._copier.policies.copy()
 
     async def _follow(self) -> None:
         report = self._report
         began_s = monotonic()
         reported_until_s = self._changes.reported_until_s
         await self._sync_keys(self._changes.take())
-        if not self._changes.has_gap and not report.refused:
-            self.lag.advance(reported_until_s)
         behind_s = monotonic() - began_s
-        if not self.has_caught_up and behind_s < CAUGHT_UP_S and not self._changes.has_gap:
+        await self._sync_policies()
+        is_current = not self._changes.has_gap and self._policies_copied_s > -inf
+        if is_current and not report.refused:
+            self.lag.advance(min(reported_until_s, self._policies_copied_s))
+        if not self.has_caught_up and behind_s < CAUGHT_UP_S and is_current:
             await self._on_caught_up()
             self.has_caught_up = True
             if kept := report.kept.count:  # Warn now: after the switch it is too late to copy again.
                 report.print_line(f"{kept:,} keys exist only in the target and were kept; --delete removes them")
+            if kept := len(report.kept_policies):
+                report.print_line(f"{kept:,} policies exist only in the target and were kept; --delete removes them")
             exception = f" except for {len(report.refused):,} refused keys" if report.refused else ""
             report.print_line(
                 f"caught up{exception}; following new changes. To switch to the target, stop the writers, "
@@ -87,6 +102,29 @@ class Follower:
             )
         report.show(f"following: {report.written:,} written, {report.deleted:,} deleted", 0, None)
         await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _sync_policies(self) -> None:
+        """Copy the policies that differ. If the target cannot take them now, the keys must not wait for it."""
+        policies = self._copier.policies
+        began_s = monotonic()
+        if policies is None or began_s < self._next_policy_check_s:
+            return
+        if changes := await policies.pending():
+            # A new size limit must follow the larger values that the source accepted before it.
+            await self._changes.catch_up()
+            if self._changes.has_gap:
+                return
+            too_large = {key for key, error in self._report.refused.items() if is_too_large(error)}
+            await self._sync_keys(self._changes.take() | too_large)
+            changes = [change for change in await policies.pending() if change in changes]
+        try:
+            await policies.apply(changes, POLICY_TIMEOUT_S)
+        except TRANSIENT_ERRORS as error:
+            self._report.print_line(f"cannot copy the policies yet, and will retry: {error}")
+            self._next_policy_check_s = monotonic() + POLICY_RETRY_S
+        else:
+            self._policies_copied_s = began_s
+            self._next_policy_check_s = monotonic() + POLICY_INTERVAL_S
 
     async def _compare(self) -> None:
         """Compare all keys of source and target and fix the differences, while continuing to copy newly changed keys.

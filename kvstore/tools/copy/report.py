@@ -5,12 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, TooLarge
 from kvstore.tools.copy.pairs import KeyPair
 
 EXAMPLES_MAX = 100
 REFUSED_MAX = 10_000
 """A copy stops when the target has rejected more keys than this, which points to a problem with the whole store."""
+SIZE_LIMIT_ADVICE = (
+    "a size limit in TO rejects even the values that FROM stored before it had that limit; if the limit is a policy's, "
+    "remove the policy in TO and run the copy again, with --policies to set FROM's policies after the keys"
+)
+
+
+def is_too_large(error: KvstoreError) -> bool:
+    return isinstance(error, TooLarge)
 
 
 @dataclass
@@ -31,7 +39,7 @@ class Differences:
 
 @dataclass
 class CopyReport:
-    """The progress and the result of a copy. All numbers are counts of keys."""
+    """The progress and the result of a copy. Unless noted, the numbers are counts of keys."""
 
     show: Callable[[str, float, float | None], None]
     """Updates the progress display with a message, the completed amount and the total, which may be unknown."""
@@ -46,11 +54,17 @@ class CopyReport:
     kept: Differences = field(default_factory=Differences)
     """The keys that exist only in the target and were not deleted."""
     refused: dict[str, KvstoreError] = field(default_factory=dict)
+    policies: int | None = None
+    """The number of policies in the source, or None if the copy leaves them out."""
+    different_policies: dict[str, str] = field(default_factory=dict)
+    """How the target's policy differs, by prefix."""
+    kept_policies: list[str] = field(default_factory=list)
+    """The prefixes whose policy exists only in the target and was not removed."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether no key is known to differ, and the target has refused none."""
-        return not self.different.count and not self.refused
+        """Whether no key or policy is known to differ, and the target has refused no key."""
+        return not (self.different.count or self.refused or self.different_policies)
 
     def advance(self, phase: str, done: int) -> None:
         """Display that `done` keys of the source have been processed in the given phase."""
@@ -63,6 +77,8 @@ class CopyReport:
         """Record that the target refused a key. Raise `error` if more than REFUSED_MAX keys have been refused."""
         if key not in self.refused:
             self.print_line(f"the target refuses {key!r}: {error.detail}")
+            if is_too_large(error) and not any(map(is_too_large, self.refused.values())):
+                self.print_line(SIZE_LIMIT_ADVICE)
         self.refused[key] = error
         if len(self.refused) > REFUSED_MAX:
             raise error

@@ -58,7 +58,7 @@ def shell(clusters: tuple[ClusterHarness, ClusterHarness], tmp_path: Path) -> It
     with closing(Shell(replacements, environment, tmp_path)) as shell:
         for name, cluster in zip(("main", "standby"), clusters, strict=True):
             shell(
-                f"kvstore token create copy --allow read --allow write --out {name}.token "
+                f"kvstore token create copy --allow read --allow write --allow admin --out {name}.token "
                 f"--endpoints {cluster.endpoints[0]} --token-file root.token"
             )
         yield shell

@@ -1,0 +1,52 @@
+"""Selects what a backup or a copy with a prefix takes from its source."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
+from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, Policy, PolicyTable
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+
+
+def policies_under(prefix: bytes, table: PolicyTable) -> dict[bytes, Policy]:
+    """Return policies that give the keys with a prefix the same settings as `table` does, and affect no other key."""
+    policies = {other: policy for other, policy in table.by_prefix.items() if other.startswith(prefix)}
+    if (inherited := table.policy_of(prefix)) != NO_POLICY:
+        policies[prefix] = inherited
+    return dict(sorted(policies.items()))
+
+
+class PrefixFilter:
+    """Keeps the keys with a prefix and their policies. With the empty prefix, it keeps everything."""
+
+    def __init__(self, prefix: str, moment_ms: int) -> None:
+        self._prefix = prefix
+        self._moment_ms = moment_ms
+        self._has_dropped_history = False
+
+    def apply(self, entries: Sequence[SnapshotEntry]) -> Sequence[SnapshotEntry]:
+        if not (prefix := self._prefix.encode()):
+            return entries
+        kept = []
+        for entry in entries:
+            if entry.key.startswith(prefix):
+                kept.append(entry)
+            elif entry.key == POLICIES_KEY:
+                if policies := policies_under(prefix, PolicyTable.decode(entry.value)):
+                    table = PolicyTable()
+                    for name, policy in policies.items():  # The history is left out, so it begins with the backup.
+                        table = table.with_policy(name, policy, self._moment_ms)
+                    kept.append(replace(entry, value=table.encode()))
+            elif entry.key.startswith(POLICY_AND_HISTORY_KEYS):
+                self._has_dropped_history = True
+        return kept
+
+    @property
+    def omitted(self) -> tuple[str, ...]:
+        """The notes for a backup's trailer that say what apply() has left out."""
+        keys = (f"all but the keys that begin with {self._prefix!r}",) if self._prefix else ()
+        history = ("history, which only a backup without a prefix has",) if self._has_dropped_history else ()
+        return keys + history
