@@ -12,7 +12,7 @@ from tests.specification.model.state import Change, Policy, Refused, Version
 
 KEEP_VERSIONS_MAX = 1_000
 SAME_EXPIRY_S = 1.0
-"""Expiry times that are at most this far apart count as equal in a plan."""
+"""Expiry times that are at most this far apart count as equal."""
 
 
 class Moment(NamedTuple):
@@ -71,11 +71,11 @@ class History(Keys):
         self.trim()
 
     def entries(self, key: str) -> list[Change]:
-        """Return the history of a key. A current value that was not recorded comes first, without a token."""
+        """Return the history of a key. A current value that its newest entry lacks comes first, without a token."""
         recorded, current = self.histories[key].recorded, self.current(key)
         if not recorded and not self.state.history_policy(key):
             return []
-        if current is None or (recorded and recorded[0].commit is current.commit):
+        if current is None or (recorded and _is_same(recorded[0], current, SAME_EXPIRY_S)):
             return recorded
         return [replace(current, token=None, owner=None, is_recorded=False), *recorded]
 

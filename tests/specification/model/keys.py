@@ -75,6 +75,8 @@ class Keys(Timeline):
                 except Refused as refused:
                     errors += refused.args
                     continue
+                if operation.kind != "touch" and len(changes[key].value or b"") > self.state.size_limit(key):
+                    errors.append("TooLarge")
             if operation.kind != "compare":
                 results.append(self._result(operation, old, changes.get(key)))
         if errors:
@@ -98,8 +100,6 @@ class Keys(Timeline):
             errors.append("NeedsStrong")
         if level != "strong" and operation.writes and self.state.history_policy(key):
             errors.append("BadRequest")
-        if len(operation.value or b"") > self.state.size_limit(key):
-            errors.append("TooLarge")
         return errors
 
     def _fence_errors(self, operation: Operation, highest: dict[tuple[str, str], int]) -> list[str]:
@@ -119,7 +119,7 @@ class Keys(Timeline):
         match operation.kind:
             case "delete":
                 return new
-            case "touch":  # It stores no new value, so the size limit does not apply.
+            case "touch":
                 if old is None:
                     raise Refused("NotFound")
                 return replace(new, value=old.value, content_type=old.content_type, expires_at=expires_at)
@@ -132,8 +132,6 @@ class Keys(Timeline):
                 value, content_type = _incremented(operation, old), "text/plain; charset=utf-8"
         if old and operation.kind in ("append", "incr"):
             content_type, expires_at = old.content_type, old.expires_at
-        if len(value) > self.state.size_limit(operation.key):
-            raise Refused("TooLarge")
         return replace(new, value=value, content_type=content_type, expires_at=expires_at)
 
     def _result(self, operation: Operation, old: Change | None, new: Change | None) -> Any:

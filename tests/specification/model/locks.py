@@ -6,7 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from tests.specification.model.history import History
+from tests.specification.model.history import SAME_EXPIRY_S, History
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused, Registration
 
@@ -110,7 +110,9 @@ class Model(History):
 
     def deadlines(self) -> set[float]:
         """Return the times at which a result changes without a call."""
-        times = {change.expires_at for state in self.states for change in state.values.values()} - {None}
+        expiring = {change for state in self.states for change in state.values.values() if change.expires_at}
+        times = {change.expires_at for change in expiring}
+        times |= {change.commit.time + SAME_EXPIRY_S for change in expiring if change.is_recorded}
         times |= {ends_at for key in self.state.values for _, ends_at in self._lifetimes(key)}
         return times | {each.renews_at - past for each in self.registrations for past in (0, each.ttl / 3)}
 
