@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import msgpack
-
-from kvstore.cluster.model.history import Entry, History, history_key
+from kvstore.cluster.model.history import Before, Entry, History, Page, Span, decode_page, history_key
 from kvstore.cluster.model.policies import POLICIES_KEY, Policy, PolicyTable
 from kvstore.storage.record import Record
 
@@ -16,6 +14,30 @@ HISTORY = bytes.fromhex(
     "93c408636f6e6669672f61939803cf000001a0c4506c03a4616e6e61c0c0a000c4009802cf000001a0c4506c02a66465706c6f79cd0201c0"
     "a3612f6200c4083e2c09a9efe3b1689801cf000001a0c4506c01c005c405736d616c6caa746578742f706c61696ecf000001a0c4515660c4"
     "08217cde4b079cbb11c3"
+)
+T_MS = 1_790_000_000_000
+ENTRY = Entry(7, T_MS, "anna", 1, b"v", "a/b", T_MS + 9, b"digest", Before.ABSENT, T_MS - 5, True)
+HEAD = History(
+    b"k", (ENTRY,), False, 9, (Page(6, 2, 4, T_MS),), True, T_MS - 99, (Span(1, 2, Before.PREVIOUS, 3, True),), True
+)
+TABLE = (
+    PolicyTable()
+    .with_policy(b"a/", Policy(2, 50), T_MS)
+    .with_policy(b"a/", None, T_MS + 1)
+    .with_policy(b"", Policy(3), T_MS + 2)
+)
+PAGED_HEAD = bytes.fromhex(
+    "99c4016b919b07cf000001a0c4506c00a4616e6e6101c40176a3612f62cf000001a0c4506c09c40664696765737403cf000001a0c4506bfb"
+    "c3c2099194060204cf000001a0c4506c00c3cf000001a0c4506b9d919501020103c3c3"
+)
+PAGE = bytes.fromhex(
+    "919b07cf000001a0c4506c00a4616e6e6101c40176a3612f62cf000001a0c4506c09c40664696765737403cf000001a0c4506bfbc3"
+)
+ERASED_HEAD = bytes.fromhex("99c4016b919b01cf000001a0c4506c00c0c0c0a000c4000000c2c30090c2cf000001a0c4506c0090c3")
+POLICIES_WITH_PERIODS = bytes.fromhex(
+    "84a962795f70726566697881c40083ad6b6565705f76657273696f6e7303ab6b6565705f666f725f6d7300af76616c75655f62797465735f"
+    "6d617800aa6368616e6765645f6d7382c402612fcf000001a0c4506c01c400cf000001a0c4506c02a873696e63655f6d7381c400cf000001"
+    "a0c4506c02a5656e6465649196c402612fcf000001a0c4506c00cf000001a0c4506c010232c3"
 )
 
 
@@ -41,3 +63,11 @@ def test_internal_keys_of_a_history_keep_their_names() -> None:
         history.value_key(history.entries[1]) == b"\x00history-value/2b605ee6c8027b7240c0163f27c24e36/0000000000000002"
     )
     assert history_key(b"k" * 961) == b"\0history/" + b"k" * 960 + b"4c9d000bc69170367e741b4ad02606a3"
+
+
+def test_formats_of_release_0_3_are_pinned() -> None:
+    assert (History.decode(b"", PAGED_HEAD), HEAD.encode(), decode_page(PAGE)) == (HEAD, PAGED_HEAD, (ENTRY,))
+    erased = History.decode(b"", ERASED_HEAD)
+    assert (erased.entries, erased.since_ms, HEAD.erased().encode()) == ((), T_MS, ERASED_HEAD)
+    assert (PolicyTable.decode(POLICIES_WITH_PERIODS), TABLE.encode()) == (TABLE, POLICIES_WITH_PERIODS)
+    assert HEAD.page_key(HEAD.pages[0]) == HEAD.value_prefix + b"0000000000000006-page"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
@@ -9,6 +10,7 @@ import pytest
 
 import kvstore
 from kvstore import Append, Client, Delete, Get, Incr, Policy, Put
+from kvstore.tools.consul.store.state_keys import StateKeys
 from tests.support.cluster_harness import wait_until
 
 pytestmark = pytest.mark.quick_on("file")
@@ -202,6 +204,33 @@ def test_plan_lists_the_keys_that_differ_from_an_earlier_time(db, prefix):
     assert [step.version for step in steps] == [(found := db.get(step.key)) and found.version for step in steps]
 
 
+def test_changes_under_a_prefix_include_deleted_keys_until_they_are_erased(db, prefix):
+    with pytest.raises(kvstore.NotFound):
+        list(db.prefix_history(prefix))
+    db.set_policy(prefix, keep_versions=5)
+    inside, outside = f"{prefix}a/", f"{prefix}a0"
+    db.put(outside, "kept")
+    db.put(f"{inside}2", LARGE)
+    moment = moment_after(db, f"{inside}2")
+    db.delete(f"{inside}2")
+    written = db.put(f"{inside}1", "")
+
+    changes = list(db.prefix_history(inside))
+    assert [(change.key.removeprefix(inside), change.deleted, change.size) for change in changes] == [
+        ("1", False, 0),
+        ("2", True, None),
+        ("2", False, len(LARGE)),
+    ]
+    assert (changes[0].version, changes[2].time) == (written.version, moment)
+    assert list(db.prefix_history(inside, moment)) == changes
+    assert list(db.prefix_history(inside, moment + timedelta(milliseconds=1))) == changes[:2]
+
+    assert db.erase_prefix_history(inside) == 3
+    assert (texts(db, f"{inside}2"), texts(db, outside), db.get(f"{inside}1").text) == ([], ["kept"], "")
+    assert list(db.prefix_history(inside)) == []
+    assert db.erase_prefix_history(inside) == 0
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(180)
 def test_plan_undoes_a_prefix_delete_of_several_pages(db, prefix):
@@ -212,6 +241,9 @@ def test_plan_undoes_a_prefix_delete_of_several_pages(db, prefix):
     moment = moment_after(db, prefix)
     assert db.delete_prefix(prefix[:-1]) == len(stored) + 3
     assert {step.key: step.entry.text for step in db.plan_rollback(prefix[:-1], moment)} == stored | {prefix: ""}
+    assert [change.key for change in db.prefix_history(prefix) if change.deleted] == sorted([prefix, *stored])
+    assert db.erase_prefix_history(prefix) == 2 * (len(stored) + 1)
+    assert list(db.prefix_history(prefix)) == []
 
 
 @pytest.mark.extended
@@ -223,10 +255,74 @@ def test_history_of_large_values_is_read_in_pages(db, prefix):
     assert [entry.value for entry in db.history(prefix)] == stored[::-1]
 
 
+def plan(db: Client, prefix: str, moment: datetime) -> list[tuple]:
+    return [(step.action, step.entry and step.entry.text, step.reason) for step in db.plan_rollback(prefix, moment)]
+
+
+@pytest.mark.parametrize("keep_versions", [25, 26, 42])
+def test_long_history_shows_its_entries_and_restores_its_oldest_one_twice(db, prefix, keep_versions):
+    db.set_policy(prefix, keep_versions=keep_versions)
+    written = [f"{number} {LARGE if number % 2 else ''}" for number in range(60)]
+    for text in written:
+        db.put(prefix, text)
+        if text == written[-keep_versions]:
+            moment = moment_after(db, prefix)
+    assert texts(db, prefix) == written[::-1][:keep_versions]
+    assert plan(db, prefix, moment) == [("put", written[-keep_versions], None)]
+    db.put(prefix, written[-keep_versions])
+    assert plan(db, prefix, moment) == []
+    db.set_policy(prefix, keep_versions=10)
+    db.set_policy(prefix, keep_versions=1_000)
+    assert texts(db, prefix) == [written[-keep_versions], *written[::-1][:9]]
+    assert db.erase_history(prefix) == 10
+
+
+def test_plan_leaves_a_registered_key_alone_and_does_not_revive_it(db, prefix):
+    db.set_policy(prefix, keep_versions=20)
+    first = db.put(prefix, "plain")
+    before = moment_after(db, prefix)
+    with db.register(prefix, "worker", ttl=600):
+        during = moment_after(db, prefix)
+        assert (plan(db, prefix, before), plan(db, prefix, during)) == ([("unknown", None, "owned")], [])
+        with pytest.raises(kvstore.ConditionFailed, match="owns"):
+            db.rollback(prefix, first)
+    assert (plan(db, prefix, before), plan(db, prefix, during)) == ([("put", "plain", None)], [])
+
+
+def test_plan_never_hands_a_key_back_to_a_consul_session(db, prefix):
+    free = "application/octet-stream; consul-lock-index=1"
+    db.set_policy(prefix, keep_versions=20)
+    first = db.put(prefix, "A", content_type=f"{free}; consul-session={uuid.uuid4()}; consul-behavior=release")
+    held = moment_after(db, prefix)
+    db.put(prefix, "B", content_type=f"{free}; consul-session={uuid.uuid4()}; consul-behavior=release")
+    assert plan(db, prefix, held) == [("unknown", None, "owned")]
+    db.put(prefix, "B", content_type=free)
+    assert [step.entry.content_type for step in db.plan_rollback(prefix, held)] == [free]
+    db.rollback(prefix, first)
+    assert (db.get(prefix).content_type, plan(db, prefix, held)) == (free, [])
+
+
+def test_plan_leaves_the_sessions_of_a_consul_gateway_alone(db, prefix):
+    state = StateKeys(f"{prefix}consul/")
+    ended, live = state.new_session_id(), state.new_session_id()
+    db.set_policy(prefix, keep_versions=20)
+    db.put(state.session(ended), "{}")
+    moment = moment_after(db, state.session(ended))
+    db.delete(state.session(ended))
+    db.put_many(dict.fromkeys([state.session(live), state.session_delay(live), state.held_key(live, "leader")], "{}"))
+    assert plan(db, prefix, moment) == [("unknown", None, "owned")] * 3
+
+
 def test_store_without_policies_gives_the_reason(db, key):
     if hasattr(db._async._store, "history_store"):
         pytest.skip("The store has policies.")
-    for call in (lambda: texts(db, key), lambda: db.set_policy(key, keep_versions=2), lambda: db.erase_history(key)):
+    for call in (
+        lambda: texts(db, key),
+        lambda: db.set_policy(key, keep_versions=2),
+        lambda: db.erase_history(key),
+        lambda: list(db.prefix_history(key)),
+        lambda: db.erase_prefix_history(key),
+    ):
         with pytest.raises(kvstore.Unsupported, match="each client writes directly") as caught:
             call()
         assert caught.value.feature == "history"
@@ -242,6 +338,8 @@ def test_invalid_arguments_are_rejected(db, prefix):
         lambda: db.set_policy("\0", keep_versions=1),
         lambda: db.rollback(prefix, "latest"),
         lambda: db.erase_history(""),
+        lambda: db.erase_prefix_history("\0"),
+        lambda: list(db.prefix_history(prefix, datetime.now(UTC).replace(tzinfo=None))),
         lambda: list(db.plan_rollback(prefix, datetime.now(UTC).replace(tzinfo=None))),
     ):
         with pytest.raises(kvstore.BadRequest, match="Invalid"):

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX
+from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX, History
 from kvstore.cluster.model.intents import CommitOrAbort
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import ListRequest, WriteOk, WriteRequest
+from kvstore.cluster.protocol.versions import HISTORY_PAGES_PROTOCOL, POLICY_PROTOCOL
 from tests.integration.cluster.transactions.test_transaction_rounds import hold_back
 from tests.support.in_process_cluster import Cluster, form_cluster, until
 
@@ -71,3 +74,26 @@ async def test_write_that_is_abandoned_before_its_commit_leaves_no_entry() -> No
     del cluster.nodes[0].coordinator.submit
     entries, _ = await cluster.nodes[1].history.entries(KEY, 0, None, 10, 5.0)
     assert [entry.value[:1] for entry in entries] == await stored(cluster) == [b"a"]
+
+
+async def test_old_entries_are_deleted_in_the_background_after_the_limit_is_lowered() -> None:
+    cluster = await with_policy(Policy(keep_versions=1_000))
+    for _ in range(60):
+        await write(cluster, b"a")
+    await cluster.nodes[1].policies.change(b"config/", Policy(keep_versions=2), 5.0)
+    assert await cluster.nodes[1].policies.announce(5.0) == ()
+    await write(cluster, b"b")
+    assert len(await stored(cluster)) > 60
+    await asyncio.sleep(10)  # The clock is virtual.
+    assert await stored(cluster) == [b"a", b"b"]
+
+
+@pytest.mark.parametrize(("protocol", "head_entries"), [(HISTORY_PAGES_PROTOCOL, 13), (POLICY_PROTOCOL, 30)])
+async def test_head_stays_short_unless_a_member_would_drop_its_pages(protocol: int, head_entries: int) -> None:
+    cluster = await with_policy(Policy(keep_versions=1_000))
+    for _ in range(30):
+        cluster.nodes[0].peer_health.protocols |= {1: HISTORY_PAGES_PROTOCOL, 2: protocol}
+        await write(cluster, b"a")
+    (head,) = (await cluster.nodes[1].page(ListRequest(HISTORY_PREFIX, None, 9, True, Level.STRONG, 2, 5.0))).entries
+    assert len(History.decode(KEY, head.value).entries) == head_entries
+    assert len((await cluster.nodes[2].history.entries(KEY, 0, None, 100, 5.0))[0]) == 30

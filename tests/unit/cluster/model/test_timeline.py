@@ -1,0 +1,37 @@
+"""Plans over the histories that release 0.2 stored, which no running store writes any more."""
+
+from __future__ import annotations
+
+from kvstore.cluster.model.history import Entry, History
+from kvstore.cluster.model.policies import Policy, PolicyTable
+from kvstore.cluster.model.timeline import Timeline
+from kvstore.storage.ballot import ballot_of
+from kvstore.storage.record import Record
+
+POLICY_MS = 1_790_000_000_000
+TABLE = PolicyTable({b"": Policy(20)}, {b"": POLICY_MS})
+
+
+def plan(times_s: list[int], at_s: int, *, has_one_clock: bool = False) -> tuple | None:
+    """Plan for a key whose values 0, 1, ... were written at these seconds after its policy was set."""
+    records = [
+        Record(version := ballot_of(POLICY_MS + 1_000 * time_s, number, 0), version, False, b"%d" % number)
+        for number, time_s in enumerate(times_s)
+    ]
+    entries = [Entry.of(record, POLICY_MS + 1_000 * time_s) for record, time_s in zip(records, times_s, strict=True)]
+    history = History(b"key", tuple(reversed(entries)))
+    timeline = Timeline(history, [], records[-1], TABLE.coverage_of(b"key"), POLICY_MS + 3_600_000)
+    step = timeline.step_to(POLICY_MS + 1_000 * at_s, has_one_clock=has_one_clock)
+    return step and (step.action, step.entry and step.entry.value, step.reason)
+
+
+def test_delete_says_why_it_is_uncertain() -> None:
+    assert plan([10], 5) == ("delete", None, "older-release")
+    assert plan([10], -5) == ("delete", None, "before-policy")
+
+
+def test_key_is_unknown_before_an_entry_whose_time_may_have_been_raised() -> None:
+    assert plan([10, 100, 100], 99) == ("unknown", None, None)
+    assert plan([10, 100, 100], 100) is None
+    assert plan([10, 100, 100], 30) == plan([10, 100, 101], 99) == ("put", b"0", None)
+    assert plan([10, 100, 100], 99, has_one_clock=True) == ("put", b"0", None)
