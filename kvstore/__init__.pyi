@@ -53,6 +53,7 @@ from kvstore.values import Duration as Duration
 from kvstore.values import Entry as Entry
 from kvstore.values import EntryWithValue as EntryWithValue
 from kvstore.values import Fence as Fence
+from kvstore.values import HistoryChange as HistoryChange
 from kvstore.values import HistoryEntry as HistoryEntry
 from kvstore.values import Holder as Holder
 from kvstore.values import Leader as Leader

@@ -12,15 +12,23 @@ from msgspec import UNSET, UnsetType
 
 from kvstore.api import validation
 from kvstore.backends.arguments import optional, to_int, to_seconds, to_text, to_unix_ms, to_version
-from kvstore.backends.history import HistoryPage, HistoryStore, PlanPage, history_store_of, to_public_policy
+from kvstore.backends.history import (
+    ChangesPage,
+    HistoryPage,
+    HistoryStore,
+    PlanPage,
+    history_store_of,
+    to_public_policy,
+)
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.update import without_idempotency_key
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
-from kvstore.errors import NotFound
+from kvstore.errors import KvstoreError, NotFound, OutcomeUnknown
 from kvstore.storage.ballot import parse_version
 from kvstore.values import (
     Delete,
     Duration,
+    HistoryChange,
     HistoryEntry,
     MaybeVersioned,
     Policies,
@@ -63,6 +71,36 @@ class AsyncHistory(AsyncKeys):
             if before is None:
                 return
 
+    async def prefix_history(
+        self, prefix: str, since: datetime | None = None, *, timeout: Duration | None = None
+    ) -> AsyncIterator[HistoryChange]:
+        """Iterate over the recorded changes of all keys with a prefix, including the keys that are now deleted.
+
+        The changes come in key order, newest first within a key, and without their values. The call needs the read
+        permission for the whole prefix.
+
+        Args:
+            prefix: List the changes of the keys that start with this text. An empty prefix matches all keys.
+            since: Leave out the changes before this time, which must have a time zone. It is compared with the store's
+                clock, in milliseconds. By default, all recorded changes are listed.
+            timeout: The time limit in seconds for each page of changes. By default, the call uses the timeout that the
+                client was created with.
+
+        Yields:
+            One `HistoryChange` per change.
+
+        Raises:
+            NotFound: No key with the prefix has a history, and no policy turns history on for any.
+            KvstoreError: The read failed, as for `history()`.
+        """
+        after = None
+        while True:
+            changes, after = await self._changes_page(prefix, since, timeout, after)
+            for change in changes:
+                yield change
+            if after is None:
+                return
+
     async def rollback(
         self,
         key: str,
@@ -88,6 +126,7 @@ class AsyncHistory(AsyncKeys):
         Raises:
             NotFound: The version is not in the key's history.
             VersionMismatch: The `if_match` condition does not hold.
+            ConditionFailed: A live registration or Consul session owns the key.
             KvstoreError: The read failed as for `history()`, or the write failed as for `put()`.
         """
         key, version = _to_key(key), to_version("version", version)
@@ -110,7 +149,8 @@ class AsyncHistory(AsyncKeys):
     ) -> AsyncIterator[RollbackStep]:
         """Iterate over the writes that would return the keys with a prefix to their state at an earlier time.
 
-        The call changes nothing. To apply a step, write its key with `if_match=step.version`.
+        The call changes nothing. To apply a step, check its `reason`, and write its key with `if_match=step.version`
+        and the part of `step.ttl` that is left.
 
         Args:
             prefix: Plan for the keys that start with this text.
@@ -151,6 +191,42 @@ class AsyncHistory(AsyncKeys):
             OutcomeUnknown: The history may or may not have been erased. Repeat the call.
         """
         return await (await self._history_store(timeout)).erase(_to_key(key))
+
+    async def erase_prefix_history(self, prefix: str, *, timeout: Duration | None = None) -> int:
+        """Erase the history of all keys with a prefix, including deleted keys. The current values and policies stay.
+
+        The call needs the admin permission for the prefix. It works page by page, so it is not atomic.
+
+        Args:
+            prefix: Erase the history of the keys that start with this text. An empty prefix matches all keys.
+            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
+                client was created with.
+
+        Returns:
+            The number of erased entries.
+
+        Raises:
+            Unsupported: The store is an engine such as etcd, or its nodes run an older release.
+            NotApplied: The request was rejected or the store was unavailable, and nothing was erased.
+            OutcomeUnknown: Some entries may have been erased, and others may remain. Repeat the call.
+        """
+        prefix = _to_prefix(prefix)
+        store = await self._history_store(timeout)
+        total = 0
+        after = None
+        while True:
+            try:
+                erased, after = await store.erase_prefix(prefix, after)
+            except KvstoreError as error:
+                if not total:
+                    raise
+                raise OutcomeUnknown(
+                    f"Erasure incomplete ({error.code}): at least {total:,} entries were erased, and others may "
+                    "remain. Erase the history of the prefix again."
+                ) from error
+            total += erased
+            if after is None:
+                return total
 
     async def set_policy(
         self,
@@ -228,6 +304,12 @@ class AsyncHistory(AsyncKeys):
 
     async def _history_page(self, key: str, timeout: Duration | None, before: str | None) -> HistoryPage:
         return await (await self._history_store(timeout)).entries(_to_key(key), before)
+
+    async def _changes_page(
+        self, prefix: str, since: datetime | None, timeout: Duration | None, after: str | None
+    ) -> ChangesPage:
+        since_ms = 0 if since is None else to_unix_ms("since", since)
+        return await (await self._history_store(timeout)).changes(_to_prefix(prefix), since_ms, after)
 
     async def _plan_page(self, prefix: str, to: datetime, timeout: Duration | None, after: str | None) -> PlanPage:
         return await (await self._history_store(timeout)).plan(_to_prefix(prefix), to_unix_ms("to", to), after)

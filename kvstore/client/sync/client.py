@@ -46,6 +46,7 @@ from kvstore.values import (
     Fence,
     Fencing,
     Get,
+    HistoryChange,
     HistoryEntry,
     Incr,
     Operation,
@@ -413,6 +414,13 @@ class Client(SyncKeys):
         """Iterate over the recorded changes of a key, newest first. See AsyncClient.history()."""
         return self._iterate(partial(self._async._history_page, key, timeout))
 
+    @_documented_by(AsyncClient.prefix_history)
+    def prefix_history(
+        self, prefix: str, since: datetime | None = None, *, timeout: Duration | None = None
+    ) -> Iterator[HistoryChange]:
+        """Iterate over the recorded changes of all keys with a prefix. See AsyncClient.prefix_history()."""
+        return self._iterate(partial(self._async._changes_page, prefix, since, timeout))
+
     @_documented_by(AsyncClient.plan_rollback)
     def plan_rollback(self, prefix: str, to: datetime, *, timeout: Duration | None = None) -> Iterator[RollbackStep]:
         """Iterate over the writes that would return a prefix to an earlier time. See AsyncClient.plan_rollback()."""
@@ -420,6 +428,7 @@ class Client(SyncKeys):
 
     rollback = _blocking(AsyncClient.rollback)
     erase_history = _blocking(AsyncClient.erase_history)
+    erase_prefix_history = _blocking(AsyncClient.erase_prefix_history)
     set_policy = _blocking(AsyncClient.set_policy)
     policies = _blocking(AsyncClient.policies)
     remove_policy = _blocking(AsyncClient.remove_policy)

@@ -140,7 +140,9 @@ def test_retry_is_applied_once_if_the_policy_changes_between_its_attempts(tmp_pa
 
 def test_history_names_the_token_and_needs_the_permissions_for_the_key(tmp_path: Path) -> None:
     (token_file := tmp_path / "root").write_text(ROOT_TOKEN)
-    with ClusterHarness(tmp_path, 1, replicas=1, flags=["--root-token-file", str(token_file)]) as cluster:
+    audit_log = tmp_path / "audit.log"
+    flags = ["--root-token-file", str(token_file), "--audit-log", str(audit_log)]
+    with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster:
         tokens = {
             name: call(cluster, "n1", "POST", "/v1/tokens", name=name, allow=[f"{name}:config/"]).json()["token"]
             for name in ("read", "write", "admin")
@@ -162,6 +164,15 @@ def test_history_names_the_token_and_needs_the_permissions_for_the_key(tmp_path:
         assert allowed("GET", "/v1/history?prefix=&at=2020-01-01T00:00:00Z") == []
         assert allowed("DELETE", "/v1/history/config/a") == ["admin"]
         assert history(cluster, "config/a") == []
+        assert allowed("GET", "/v1/changes?prefix=config/") == ["read"]
+        assert allowed("GET", "/v1/changes?prefix=conf") == []
+        assert allowed("DELETE", "/v1/history?prefix=conf") == []
+        assert allowed("DELETE", "/v1/history?prefix=config/") == ["admin"]
+        erasure = {"token": "admin", "method": "DELETE", "path": "/v1/history", "prefix": "config/", "status": 200}
+        wait_until(
+            lambda: any(erasure.items() <= json.loads(line).items() for line in audit_log.read_text().split("\n")[:-1]),
+            "the erasure to be audited",
+        )
 
 
 @pytest.mark.timeout(180)

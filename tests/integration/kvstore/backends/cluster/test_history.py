@@ -21,6 +21,22 @@ async def test_older_release_makes_the_calls_unsupported_at_once(response: Respo
     assert len(node.requests) == 3
 
 
+async def test_release_with_only_the_history_of_keys_makes_the_prefix_calls_unsupported() -> None:
+    node = ScriptedNode(UNKNOWN_PATH, problem(405, "method-not-allowed"))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        for call in (anext(client.prefix_history("a")), client.erase_prefix_history("a")):
+            with pytest.raises(kvstore.Unsupported, match="older release"):
+                await call
+
+
+async def test_prefix_erasure_that_fails_on_a_later_page_says_that_entries_were_erased() -> None:
+    node = ScriptedNode(Respond(200, {"erased": 2, "next": "a1"}), problem(403, "forbidden"))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.OutcomeUnknown, match="at least 2 entries were erased"):
+            await client.erase_prefix_history("a")
+    assert [request.query.get("after") for request in node.requests] == [None, "a1"]
+
+
 async def test_node_without_the_route_is_skipped() -> None:
     older, newer = ScriptedNode(UNKNOWN_PATH), ScriptedNode(Respond(200, {"erased": 2}))
     async with serve_nodes(older, newer) as urls, kvstore.connect(urls, routing=False) as client:
