@@ -172,7 +172,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       --help, --version
       put --file, get --file, list --file
       delete --prefix, delete --all
-      history --erase, history --yes
+      history --prefix, history --since
+      history --erase, history --all, history --yes
       rollback --prefix, rollback --to, rollback --dry-run, rollback --yes
       policy set --keep-versions, policy set --keep-for
       policy set --value-bytes-max

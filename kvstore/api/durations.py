@@ -1,4 +1,4 @@
-"""Parses and formats durations such as `250ms`, `2s`, `1.5m` and `7d`."""
+"""Parses and formats durations such as `250ms`, `2s`, `1.5m`, `1h30m` and `7d`."""
 
 from __future__ import annotations
 
@@ -7,21 +7,22 @@ import re
 UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 """The length of each duration unit in seconds."""
 _UNIT_MS = {unit: round(seconds * 1000) for unit, seconds in reversed(UNIT_SECONDS.items())}
-_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d)", re.ASCII)
+_NUMBER = r"[0-9]+(?:\.[0-9]+)?"
+_PART = re.compile(rf"({_NUMBER})(ms|s|m|h|d)")
+_DURATION = re.compile(rf"(?:{_PART.pattern})+")
 
 
 def parse_duration(text: str) -> float:
-    """Parse a duration with a unit, such as `10s`, and return it in seconds. Raise ValueError if it is invalid."""
-    parts = _DURATION.fullmatch(text)
-    if parts is None:
+    """Parse a duration such as `10s` or `1h30m`, and return it in seconds. Raise ValueError if it is invalid."""
+    if not _DURATION.fullmatch(text):
         raise ValueError(f"{text!r} is not a duration; use a number and a unit, such as 250ms, 2s or 1m")
-    return float(parts[1]) * UNIT_SECONDS[parts[2]]
+    return sum(float(number) * UNIT_SECONDS[unit] for number, unit in _PART.findall(text))
 
 
 def parse_seconds(text: str) -> float:
     """Parse a duration such as `5m`, or a number of seconds such as `30`. Raises ValueError if the text is neither."""
     try:
-        return parse_duration(text + "s" if text[-1:].isdigit() else text)
+        return parse_duration(text + "s" if re.fullmatch(_NUMBER, text) else text)
     except ValueError:
         raise ValueError(
             f"{text!r} is not a duration; use a number of seconds, or a number and a unit, such as 250ms, 2s or 1m"

@@ -1,1 +1,5 @@
-"""The `history` command. `command.py` reads or erases the entries of a key, and `diff.py` compares their values."""
+"""The `history` command.
+
+`command.py` has its options, `key.py` shows the entries of a key, `diff.py` compares their values, and `prefix.py`
+lists the changes under a prefix.
+"""

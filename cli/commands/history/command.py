@@ -2,79 +2,90 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from typing import Any
+from datetime import datetime
 
 import click
 
-from kvstore.api.paths import value_fields
-from kvstore.cli.commands.history.diff import diff_lines
+from kvstore.cli.commands.history.key import show_diffs, show_json
+from kvstore.cli.commands.history.prefix import read_newest, show_changes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.client import with_client
-from kvstore.cli.common.keys.results import time_text
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option, store_options, timeout_option
 from kvstore.cli.common.terminal.confirmation import confirm, yes_option
-from kvstore.cli.common.terminal.output import RowStream, escape_unprintable, note, show_fields, wants_json
-from kvstore.values import HistoryEntry
+from kvstore.cli.common.terminal.output import show_fields, wants_json
+from kvstore.cli.common.times import PAST_TIME
 
 
 @click.command("history", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@click.argument("key", type=KEY, required=False)
+@click.option("--prefix", type=KEY, metavar="PREFIX", help="Use all keys that start with PREFIX, also deleted ones.")
+@click.option(
+    "--since",
+    type=PAST_TIME,
+    help="With --prefix, list only the changes since this time, such as '2026-05-04 09:30 UTC', or 1h30m for that long "
+    "ago.",
+)
 @option("--limit", type=click.IntRange(1), help="Show only this many of the newest entries.")
-@click.option("--erase", is_flag=True, help="Erase the key's whole history, and keep its current value.")
+@click.option("--erase", is_flag=True, help="Erase the whole history of the key or prefix, and keep current values.")
+@click.option("--all", "everything", is_flag=True, help="Allow --erase with an empty --prefix, which means every key.")
 @yes_option
 @timeout_option
 @store_options
 @click.pass_obj
-def history_command(options: CliOptions, *, key: str, limit: int | None, erase: bool, yes: bool) -> None:
-    """Show who changed KEY, when and how.
+def history_command(
+    options: CliOptions,
+    *,
+    key: str | None,
+    prefix: str | None,
+    since: datetime | None,
+    limit: int | None,
+    erase: bool,
+    everything: bool,
+    yes: bool,
+) -> None:
+    """Show who changed KEY or the keys with a prefix, when and how.
 
-    Lists the changes newest first, each with a diff. The JSON output has the complete values instead. Changes are
+    \b
+      kvstore history KEY                        show each change with a diff
+      kvstore history --prefix P [--since TIME]  list the changes under a prefix
+
+    The newest change comes first. For KEY, the JSON output has the complete values instead of diffs. Changes are
     recorded only after `kvstore policy set` has turned history on.
     """
-    if erase:
-        if limit is not None:
-            raise click.UsageError("--erase erases all entries, so it cannot take --limit. Nothing was erased.")
-        change = f"erasing the history of {key!r}"
-        if not yes:
-            confirm(f"Erase the history of {key!r}? This cannot be undone.")
-        erased = with_client(options, lambda client: client.erase_history(key, timeout=options.timeout), change)
-        show_fields({"key": key, "erased": erased}, options.output)
+    if erase and (limit is not None or since is not None):
+        flag = "--limit" if since is None else "--since"
+        raise click.UsageError(f"--erase erases all entries, so it cannot take {flag}. Nothing was erased.")
+    if key is not None and prefix is None and since is None and not everything:
+        if erase:
+            _erase_key(options, key, yes=yes)
+        else:
+            show = show_json if wants_json(options.output) else show_diffs
+            with_client(options, lambda client: show(client.history(key, timeout=options.timeout), limit))
+    elif key is not None or prefix is None:
+        raise click.UsageError("Give either KEY or --prefix; --since and --all require --prefix. Nothing was changed.")
+    elif not erase:
+        changes = with_client(
+            options, lambda client: read_newest(client.prefix_history(prefix, since, timeout=options.timeout), limit)
+        )
+        show_changes(changes, options.output)
+    elif prefix or everything:
+        _erase_prefix(options, prefix, yes=yes)
     else:
-        show = _show_json if wants_json(options.output) else _show_diffs
-        with_client(options, lambda client: show(client.history(key, timeout=options.timeout), limit))
+        raise click.UsageError("--prefix is empty. Nothing was erased. To erase the history of every key, add --all.")
 
 
-async def _show_json(entries: AsyncIterator[HistoryEntry], limit: int | None) -> None:
-    with RowStream("entries", (), "json") as rows:
-        count = 0
-        while count != limit and (entry := await anext(entries, None)):
-            rows.add([_entry_fields(entry)])
-            count += 1
+def _erase_key(options: CliOptions, key: str, *, yes: bool) -> None:
+    if not yes:
+        confirm(f"Erase the history of {key!r}? This cannot be undone.")
+    change = f"erasing the history of {key!r}"
+    erased = with_client(options, lambda client: client.erase_history(key, timeout=options.timeout), change)
+    show_fields({"key": key, "erased": erased}, options.output)
 
 
-async def _show_diffs(entries: AsyncIterator[HistoryEntry], limit: int | None) -> None:
-    count = 0
-    if (entry := await anext(entries, None)) is None:
-        note("kvstore: the key has no recorded changes")
-    while entry is not None and count != limit:
-        older = await anext(entries, None)
-        details = [entry.version, time_text(entry.time), entry.token and f"by {entry.token}"]
-        details.append("deleted" if entry.deleted else entry.content_type)
-        if entry.expires_at is not None:
-            details.append(f"expires {time_text(entry.expires_at)}")
-        print(("\n" if count else "") + escape_unprintable("  ".join(filter(None, details))))
-        for line in () if entry.value is None else diff_lines(older.value if older else None, entry.value):
-            print(f"  {escape_unprintable(line)}")
-        entry = older
-        count += 1
-
-
-def _entry_fields(entry: HistoryEntry) -> dict[str, Any]:
-    """Return the same fields as in a node's HTTP response."""
-    fields = {"version": entry.version, "time": time_text(entry.time), "token": entry.token, "deleted": entry.deleted}
-    if entry.expires_at is not None:
-        fields["expires_at"] = time_text(entry.expires_at)
-    return (
-        fields if entry.value is None else {**fields, "content_type": entry.content_type, **value_fields(entry.value)}
-    )
+def _erase_prefix(options: CliOptions, prefix: str, *, yes: bool) -> None:
+    keys = f"all keys that start with {prefix!r}" if prefix else "all keys"
+    if not yes:
+        confirm(f"Erase the history of {keys}, including deleted keys? This cannot be undone.")
+    change = f"erasing the history of {keys}"
+    erased = with_client(options, lambda client: client.erase_prefix_history(prefix, timeout=options.timeout), change)
+    show_fields({"prefix": prefix, "erased": erased}, options.output)

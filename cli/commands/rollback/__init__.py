@@ -1,1 +1,5 @@
-"""The `rollback` command. `command.py` has its options, `prefix.py` plans for a prefix, and `writer.py` writes."""
+"""The `rollback` command.
+
+`command.py` has its options. For a prefix, `prefix.py` talks to the user, `plan.py` holds the plan, and `writer.py`
+applies it.
+"""

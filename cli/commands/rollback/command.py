@@ -3,38 +3,19 @@
 from __future__ import annotations
 
 import os
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 
 import click
 
-from kvstore.api.durations import parse_duration
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.client import with_client
 from kvstore.cli.common.keys.options import if_match_option, parse_if_match
 from kvstore.cli.common.keys.results import write_result_fields
-from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timeout_option
+from kvstore.cli.common.options import KEY, DashArgumentCommand, store_options, timeout_option
 from kvstore.cli.common.terminal.confirmation import yes_option
 from kvstore.cli.common.terminal.output import show_fields
-
-CLOCK_SKEW_MAX = timedelta(minutes=1)
-"""How far a time may be in the future, because it may come from a node whose clock is ahead."""
-
-
-def _parse_time(text: str) -> datetime:
-    now = datetime.now(UTC)
-    try:
-        time = datetime.fromisoformat(text.upper()) if ":" in text else now - timedelta(seconds=parse_duration(text))
-    except (ValueError, OverflowError):
-        time = None
-    if time is None or time.tzinfo is None or time.timestamp() < 0:
-        raise ValueError(
-            f"{text!r} is not a valid time; use a time with a zone, such as 2026-05-04T09:30:00Z, or a duration with a "
-            "unit, such as 10m for ten minutes ago"
-        )
-    if time > now + CLOCK_SKEW_MAX:
-        raise ValueError(f"{text!r} is in the future; check its time zone")
-    return time
+from kvstore.cli.common.times import PAST_TIME
 
 
 @click.command("rollback", cls=DashArgumentCommand)
@@ -44,8 +25,8 @@ def _parse_time(text: str) -> datetime:
 @click.option("--prefix", type=KEY, metavar="PREFIX", help="Roll back all keys that start with PREFIX.")
 @click.option(
     "--to",
-    type=ParsedType("time", _parse_time),
-    help="With --prefix, the time to return to, such as 2026-05-04T09:30:00Z, or 10m for ten minutes ago.",
+    type=PAST_TIME,
+    help="With --prefix, the time to return to, such as '2026-05-04 09:30 UTC', or 1h30m for that long ago.",
 )
 @click.option("--dry-run", is_flag=True, help="With --prefix, print the whole plan and write nothing.")
 @yes_option
@@ -71,7 +52,8 @@ def rollback_command(
 
     Old values are written as new versions. With --prefix, the command shows its plan, asks before it writes, and
     retries each request for 60s by default. It skips keys that change after the plan was made (exit code 4), and keys
-    that it cannot restore (exit code 1).
+    that it cannot restore (exit code 1). It leaves alone the keys of live registrations and Consul sessions, and keys
+    that may have existed before history was turned on.
     """
     if os.environ.get("KVSTORE_FENCE") and not dry_run:
         raise click.UsageError(

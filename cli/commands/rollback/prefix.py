@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import pickle
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from itertools import islice
 from tempfile import SpooledTemporaryFile
-from typing import IO, Any
+from typing import Any
 
 import click
 
+from kvstore.backends.arguments import to_unix_ms
+from kvstore.cli.commands.rollback.plan import SHOWN_KEYS_MAX, Plan, action_of
 from kvstore.cli.commands.rollback.writer import Writer
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import ExitCode
@@ -22,34 +22,12 @@ from kvstore.cli.common.terminal.output import RowStream, escape_unprintable, no
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cli.common.transfer.run import run_transfer
 from kvstore.client.async_client import AsyncClient
-from kvstore.values import RollbackStep
 
 TIMEOUT_S = 60.0
 """The default time for which a request is retried, which outlasts the restart of a node."""
 PLAN_MEMORY_BYTES_MAX = 16 << 20
 """A larger plan moves to a temporary file that has no name."""
-SHOWN_KEYS_MAX = 20
-"""The number of keys that are listed for each action or problem, so that a question stays near its summary."""
 TABLE_ROWS = 1_000
-
-
-class Plan:
-    """The steps of a rollback with their values, which may not fit in memory."""
-
-    def __init__(self, file: IO[bytes]) -> None:
-        self._file = file
-        self.counts = Counter[str]()
-        self.first_keys: dict[str, list[str]] = {"put": [], "delete": [], "unknown": []}
-
-    def add(self, step: RollbackStep) -> None:
-        pickle.dump(step, self._file)
-        self.counts[step.action] += 1
-        if self.counts[step.action] <= SHOWN_KEYS_MAX:
-            self.first_keys[step.action].append(step.key)
-
-    def __iter__(self) -> Iterator[RollbackStep]:
-        self._file.seek(0)
-        return (pickle.load(self._file) for _ in range(self.counts.total()))
 
 
 def roll_back_prefix(options: CliOptions, prefix: str, to: datetime, *, dry_run: bool, yes: bool) -> ExitCode:
@@ -65,6 +43,8 @@ def roll_back_prefix(options: CliOptions, prefix: str, to: datetime, *, dry_run:
                 plan.add(step)
                 if not plan.counts.total() % TABLE_ROWS:
                     progress.show(f"rollback: {plan.counts.total():,} keys planned", plan.counts.total(), None)
+            history = await client._history_store(None)  # noqa: SLF001 - the client has no public method for this
+            plan.is_covered = await history.is_covered(prefix, to_unix_ms("to", to))
 
         _run(selected, read_plan, "Nothing was changed.")
         if dry_run:
@@ -72,18 +52,15 @@ def roll_back_prefix(options: CliOptions, prefix: str, to: datetime, *, dry_run:
         else:
             for action, keys in plan.first_keys.items():
                 _list_keys(action, keys, plan.counts[action])
-        note(
-            f"Plan for returning {prefix!r} to {time_text(to)}: {plan.counts['put']:,} to put, "
-            f"{plan.counts['delete']:,} to delete, {plan.counts['unknown']:,} unknown."
-        )
+        _summarize(plan, prefix, to)
         if dry_run:
             return ExitCode.DONE
-        if not yes and (plan.counts["put"] or plan.counts["delete"]):
+        if not yes and plan.write_count:
             confirm("Apply this plan?")
-        writer = Writer(plan.counts.total(), options.timeout or TIMEOUT_S)
+        writer = Writer(plan.write_count, options.timeout or TIMEOUT_S)
         advice = f"The rollback may be partly applied. To finish it, run the command again with --to {time_text(to)}"
-        _run(selected, lambda client, progress: writer.apply(client, plan, progress), advice)
-    return _report(writer, {"prefix": prefix, "to": time_text(to)}, options.output)
+        _run(selected, lambda client, progress: writer.apply(client, plan.writes(), progress), advice)
+    return _report(plan, writer, {"prefix": prefix, "to": time_text(to)}, options.output)
 
 
 def _run(options: CliOptions, work: Callable[[AsyncClient, ProgressDisplay], Awaitable[None]], state: str) -> None:
@@ -102,12 +79,38 @@ def _run(options: CliOptions, work: Callable[[AsyncClient, ProgressDisplay], Awa
 
 def _print_all_steps(plan: Plan, output: str | None) -> None:
     rows = (
-        {"key": step.key, "action": step.action, "version": step.version, "restores": step.entry and step.entry.version}
-        for step in plan
+        {
+            "key": step.key,
+            "action": action_of(step),
+            "version": step.version,
+            "restores": step.entry and step.entry.version,
+            "reason": step.reason,
+        }
+        for step in plan.steps()
     )
-    with RowStream("changes", ("key", "action", "version", "restores"), output) as stream:
+    with RowStream("changes", ("key", "action", "version", "restores", "reason"), output) as stream:
         while page := list(islice(rows, TABLE_ROWS)):
             stream.add(page)
+
+
+def _summarize(plan: Plan, prefix: str, to: datetime) -> None:
+    """Say where the plan is uncertain, and how many keys it has for each action."""
+    if uncertain := plan.keys_by_reason["older-release"]:
+        note(
+            "kvstore: these deletes are uncertain, because an older release recorded the keys' history and did not "
+            "remember erasures. A key may have existed at that time if its history was erased later."
+        )
+        _list_keys("delete", uncertain, len(uncertain))
+    if not plan.is_covered:
+        note(
+            "kvstore: the plan may be incomplete, because history was not on for the whole prefix ever since that "
+            "time, or has aged out. Keys that were deleted since then may be missing from the plan."
+        )
+    owned = f", {plan.counts['owned']:,} owned" if plan.counts["owned"] else ""
+    note(
+        f"Plan for returning {prefix!r} to {time_text(to)}: {plan.counts['put']:,} to put, "
+        f"{plan.counts['delete']:,} to delete, {plan.counts['unknown']:,} unknown{owned}."
+    )
 
 
 def _list_keys(label: str, keys: list[str], count: int) -> None:
@@ -117,18 +120,24 @@ def _list_keys(label: str, keys: list[str], count: int) -> None:
         note(f"{label:8} ... and {count - SHOWN_KEYS_MAX:,} more")
 
 
-def _report(writer: Writer, fields: dict[str, Any], output: str | None) -> ExitCode:
-    fields |= {"restored": writer.done["put"], "deleted": writer.done["delete"]}
+def _report(plan: Plan, writer: Writer, fields: dict[str, Any], output: str | None) -> ExitCode:
+    unknown, before_policy, owned = (plan.keys_by_reason[reason] for reason in (None, "before-policy", "owned"))
+    skipped: dict[str, list[str]] = {}
     for name, keys, reason in (
         ("changed", writer.changed, "they changed after the plan was made"),
-        ("unknown", writer.unknown, "their history does not reach back to that time"),
+        ("unknown", unknown, "their history does not reach back to that time"),
+        ("unknown", before_policy, "history was not on yet at that time, so they may have existed then"),
         ("rejected", writer.rejected, f"the store rejected them: {writer.rejection}"),
+        ("owned", owned, "a live registration or Consul session owns them"),
     ):
-        fields[name] = keys if wants_json(output) else len(keys)
+        skipped.setdefault(name, []).extend(keys)
         if keys:
             note(f"kvstore: these keys were not rolled back, because {escape_unprintable(reason)}")
             _list_keys(name, keys, len(keys))
-    show_fields(fields, output)
-    if writer.unknown or writer.rejected:
+    fields |= {"restored": writer.done["put"], "deleted": writer.done["delete"]}
+    fields |= {name: keys if wants_json(output) else len(keys) for name, keys in skipped.items()}
+    show_fields(fields | {"is_covered": plan.is_covered}, output)
+    # Scripts rely on exit code 0 for a time before the first policy, so the keys in `before_policy` do not count.
+    if unknown or writer.rejected:
         return ExitCode.UNEXPECTED
     return ExitCode.CONDITION_FAILED if writer.changed else ExitCode.DONE

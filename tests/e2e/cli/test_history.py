@@ -76,6 +76,12 @@ def test_policy_is_set_listed_and_removed(local: Cli) -> None:
         ("policy set c/", "Give --keep-versions"),
         ("policy set c/ --keep-for 30", "a number and a unit"),
         ("history c/k --erase", "Add --yes"),
+        ("history --prefix c/ --erase", "Add --yes"),
+        ("history --prefix= --erase --yes", "add --all"),
+        ("history --prefix c/ --since 1h --erase --yes", "cannot take --since"),
+        ("history c/k --prefix c/", "Give either"),
+        ("history --prefix c/ --since 1h30", "not a valid time"),
+        ("history --prefix c/ --since 2026-05-04T09:30+02:00UTC", "not a valid time"),
         ("rollback --prefix c/ --to 10m", "Add --yes"),
         ("rollback --prefix c/ --to 2026-05-04T09:30:00 --yes", "a time with a zone"),
         ("rollback --prefix c/ --to 9999-01-01T00:00:00Z --yes", "in the future"),
@@ -117,6 +123,91 @@ def test_history_is_erased_only_after_confirmation(local: Cli, client: kvstore.C
     client.put("c/k", "public")
     assert answer(local, "history c/k --erase", b"\n").code == 1
     assert answer(local, "history c/k --erase", b"y\n").json() == {"key": "c/k", "erased": 2}
+
+
+def test_changes_under_a_prefix_are_listed_newest_first_and_erased(local: Cli, client: kvstore.Client) -> None:
+    odd = "c/\x1b[2J\n"
+    client.put(odd, "old")
+    since = datetime.fromisoformat(checkpoint()).strftime("%Y-%m-%d %H:%M:%S.%f UTC")
+    client.delete(odd)
+    checkpoint()
+    client.put("c/z", "newer")
+
+    def listed(*arguments: str) -> list[tuple[str, bool, int | None]]:
+        changes = local("history", "--prefix", "c/", *arguments).json()["changes"]
+        return [(change["key"], change["deleted"], change["size"]) for change in changes]
+
+    assert listed("--since", since) == [("c/z", False, 5), (odd, True, None)]
+    assert listed("--limit", "1") == [("c/z", False, 5)]
+    shown = local("history", "--prefix", "c/", "--since", "1h30m", "-o", "table").out.decode()
+    assert (shown.count(r"c/\x1b[2J\n"), shown.count("deleted")) == (2, 1)
+    assert shown.replace("\n", "").isprintable()
+    assert answer(local, "history --prefix c/ --erase", b"y\n").json() == {"prefix": "c/", "erased": 3}
+    assert (odd not in [key for key, _, _ in listed()], values(client)) == (True, {"c/z": b"newer"})
+
+
+def test_prefix_rollback_leaves_alone_a_key_that_may_be_older_than_its_policy(
+    local: Cli, client: kvstore.Client
+) -> None:
+    client.put("c/k", "v")
+    command = ("rollback", "--prefix", "c/", "--to", "2026-05-04 09:25 UTC")
+    [step] = local(*command, "--dry-run").json()["changes"]
+    assert (step["action"], step["reason"]) == ("unknown", "before-policy")
+
+    result = local(*command, "--yes")
+
+    assert (result.code, result.json()["unknown"], result.json()["is_covered"]) == (0, ["c/k"], False)
+    assert result.json()["to"] == "2026-05-04T09:25:00.000Z"
+    assert "history was not on yet" in result.err
+    assert "the plan may be incomplete" in result.err
+    assert values(client) == {"c/k": b"v"}
+
+
+def test_prefix_rollback_leaves_alone_the_key_of_a_live_registration(local: Cli, client: kvstore.Client) -> None:
+    time = checkpoint()
+    client.put("c/new", "v")
+    with client.register("c/worker", "address", ttl=600):
+        result = local("rollback", "--prefix", "c/", "--to", time, "--yes")
+        assert values(client) == {"c/worker": b"address"}
+    assert (result.code, result.json()["owned"], result.json()["unknown"]) == (0, ["c/worker"], [])
+    assert "may be incomplete" not in result.err
+
+
+@pytest.mark.extended
+def test_prefix_rollback_does_not_revive_a_value_that_expires_during_the_question(
+    local: Cli, client: kvstore.Client
+) -> None:
+    client.put("c/lasting", "old", ttl=600)
+    client.put_many({"c/deleted": "old", "c/rewritten": "old"}, ttl=8)
+    client.put("clock", "", ttl=8)
+    command = f"rollback --prefix c/ --to {checkpoint()}"
+    client.delete_prefix("c/")
+    client.put("c/rewritten", "bad")
+
+    result = answer(local, command, b"y\n", lambda: wait_until(lambda: not client.exists("clock"), "the expiry", 60))
+
+    assert (result.code, result.json()["restored"], result.json()["deleted"]) == (0, 1, 1)
+    assert values(client) == {"c/lasting": b"old"}
+    assert client.get("c/lasting").expires_in < 599
+
+
+@pytest.mark.extended
+def test_prefix_rollback_does_not_count_the_old_value_with_another_expiry_as_restored(
+    local: Cli, client: kvstore.Client
+) -> None:
+    client.put("c/permanent", "old")
+    client.put_many(dict.fromkeys(("c/endless", "c/longer", "c/same"), "old"), ttl=600)
+    command = f"rollback --prefix c/ --to {checkpoint()}"
+    expires_at = next(client.history("c/same")).expires_at
+    client.delete_prefix("c/")
+
+    def write_again() -> None:
+        ttls = {"c/endless": None, "c/longer": 6_000, "c/permanent": 600, "c/same": expires_at - datetime.now(UTC)}
+        client.batch([kvstore.Put(key, "old", ttl=ttl) for key, ttl in ttls.items()])
+
+    result = answer(local, command, b"y\n", write_again)
+
+    assert (result.code, result.json()["changed"]) == (4, ["c/endless", "c/longer", "c/permanent"])
 
 
 @pytest.mark.extended

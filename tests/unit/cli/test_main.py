@@ -48,7 +48,7 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     for flag in ("format", "encoding", "exclude", "dry-run", "skip-invalid", "allow-empty", *csv_flags):
         without_variable.remove(f"import --{flag}")  # a forgotten variable must not change what an import stores
     without_variable.remove("export --format")
-    without_variable -= {"history --erase", "history --yes"}
+    without_variable -= {f"history --{flag}" for flag in ("prefix", "since", "erase", "all", "yes")}
     without_variable -= {f"rollback --{flag}" for flag in ("prefix", "to", "dry-run", "yes")}
     without_variable -= {f"policy set --{flag}" for flag in ("keep-versions", "keep-for", "value-bytes-max")}
     without_variable.discard("trace --write")  # a variable must not turn a read into a write
