@@ -69,6 +69,7 @@ class PolicyEnforcer:
         self._policies = policies
         self._coordinator = coordinator
         self._transact = transact
+        self._now_s = services.context.clock.monotonic_s
 
     def needs_enforcing(self, request: WriteRequest) -> bool:
         """Return False if the write may take the ordinary path although its key has one of the prefixes."""
@@ -103,13 +104,13 @@ class PolicyEnforcer:
         first = requests[0]
         is_strong = first.level is Level.STRONG
         if not self._policies.is_loaded:
+            deadline_s = self._now_s() + timeout_s
             is_read = await self._policies.refresh(timeout_s / 2 if is_strong else min(timeout_s / 2, WEAK_WAIT_S))
+            timeout_s = deadline_s - self._now_s()
             if is_strong and not is_read:
                 return [ReplicasUnavailable(first.needed, 0, ())]
             if not is_read or not self.needs_enforcing(first):
-                return [
-                    await self._coordinator.write(replace(first, timeout_s=timeout_s if is_read else timeout_s / 2))
-                ]
+                return [await self._coordinator.write(replace(first, timeout_s=timeout_s))]
         if not is_strong:
             policy = self._policies.table.policy_of(first.key)
             return [PolicyViolation(first.key, 0 if policy.keep_versions else policy.value_bytes_max)]
@@ -126,8 +127,11 @@ class PolicyEnforcer:
 
     async def transact(self, request: TransactionRequest, author: Author | None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
-        if not self._policies.is_loaded and not await self._policies.refresh(request.timeout_s / 2):
-            return ReplicasUnavailable(request.needed, 0, ())
+        if not self._policies.is_loaded:
+            deadline_s = self._now_s() + request.timeout_s
+            if not await self._policies.refresh(request.timeout_s / 2):
+                return ReplicasUnavailable(request.needed, 0, ())
+            request = replace(request, timeout_s=deadline_s - self._now_s())
         table = self._policies.table
         policies = {key: table.policy_of(key) for key, operation in request.operations if operation.writes}
         operations = [(key, self._limit_growth(key, operation)) for key, operation in request.operations]
@@ -187,7 +191,9 @@ class PolicyEnforcer:
         if self._services.context.ballots.now_ms() - request_id.created_ms > retries.RETENTION_MS:
             return Unknown(request.needed, 0, (), None)
         if self._is_in_transition(key, request_id):
+            deadline_s = self._now_s() + request.timeout_s
             found = await self._coordinator.read(ReadRequest(key, Level.STRONG, request.needed, request.timeout_s / 2))
+            request = replace(request, timeout_s=deadline_s - self._now_s())
             if not isinstance(found, ReadOk):
                 return ReplicasUnavailable(request.needed, 0, ())
             if (logged := retries.logged_outcome(found.record, request_id, found.replicas)) is not None:
