@@ -183,10 +183,13 @@ def may_change(edit: edits.AtomicOperation) -> bool:
     return edit.writes or edit.fence is not None
 
 
-def evaluate(operations: Sequence[ValidatedOp], view: ReadView) -> tuple[list[Any], dict[bytes, Record]]:
+def evaluate(
+    operations: Sequence[ValidatedOp], view: ReadView, check: Callable[[ValidatedOp, Record], None] | None = None
+) -> tuple[list[Any], dict[bytes, Record]]:
     """Evaluate a transaction, and return the result of each operation and the records to write.
 
-    If a comparison or an operation fails, the only result is its error, and there are no records to write.
+    If a comparison or an operation fails, the only result is its error, and there are no records to write. `check` is
+    called with each operation that changes a record, and that record, even if a later operation replaces it.
     """
     if len(operations) == 1 and isinstance(action := operations[0].edit.action, edits.SetAction):
         key, edit, location = operations[0]
@@ -195,6 +198,8 @@ def evaluate(operations: Sequence[ValidatedOp], view: ReadView) -> tuple[list[An
             result, record = evaluate_operation(key, edit, base, view, "written")
             if isinstance(result, KvstoreError):
                 return [_with_location(result, location)], {}
+            if check is not None and record is not None:
+                check(operations[0], record)
             return [result], {} if record is None else {key: record}
     cached: dict[bytes, Record] = {}
     cached_bytes = 0
@@ -218,12 +223,15 @@ def evaluate(operations: Sequence[ValidatedOp], view: ReadView) -> tuple[list[An
     changed: dict[bytes, Record] = {}
     results = []
     verb = outcome_verb(operation.edit for operation in operations)
-    for key, edit, location in operations:
+    for operation in operations:
+        key, edit, location = operation
         result, record = evaluate_operation(key, edit, changed.get(key) or stored(key), view, verb)
         if isinstance(result, KvstoreError):
             return [_with_location(result, location)], {}
         if record is not None:
             changed[key] = record
+            if check is not None:
+                check(operation, record)
         if edit.action is not None:
             results.append(result)
     return results, changed

@@ -192,12 +192,9 @@ def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, n
     for key in {operation.key for operation in operations}:
         delete_if_expired(file, key, now_ms)
     view = ReadView(file.entry, partial(_lock_state, file), file.next_version(now_ms), now_ms, _STRONG_RECEIPT)
-    results, changed = local_ops.evaluate(operations, view)
-    if changed:
-        policies = read_policies(file)
-        for operation in operations:
-            if operation.key in changed:
-                policies.check_size(operation, changed[operation.key])
+    policies = read_policies(file) if any(local_ops.may_change(each.edit) for each in operations) else None
+    results, changed = local_ops.evaluate(operations, view, policies.check_size if policies else None)
+    if changed and policies:
         _put(file, changed, view, policies, None)
     return results
 

@@ -112,8 +112,10 @@ class History(Keys):
         return self.entries(key)
 
     def prefix_history(self, prefix: str, since: Moment | None) -> list[Change]:
+        """Return the recorded entries in key order. A value that is older than the policy has none until it changes."""
         keys = sorted(key for key in self.state.values if key.startswith(prefix))
-        return [entry for key in keys for entry in self.entries(key) if not since or entry.commit.index > since.index]
+        entries = [entry for key in keys for entry in self.histories[key].recorded]
+        return [entry for entry in entries if not since or entry.commit.index > since.index]
 
     def erase_history(self, key: str) -> int:
         """Erase the entries, and return their number. The current value stays."""
@@ -146,7 +148,10 @@ class History(Keys):
     def value_to_restore(self, key: str, to: Moment) -> Change | None:
         """Return the key's value at a moment, unless it has expired since. Only a registration writes its own value."""
         then = self.states[to.index].values.get(key)
-        return then if then and then.is_live(self.now) and not (then.owner and then.is_recorded) else None
+        if then is None or not then.is_live(self.now):
+            return None
+        entry = next((entry for entry in self.entries(key) if entry.commit is then.commit), then)
+        return None if entry.owner and entry.is_recorded else then
 
     def allowed_steps(self, key: str, to: Moment, tolerance_s: float) -> set[str]:
         """Return what a plan may say about a key: "nothing", "put", "delete", "unknown", "owned" or "before-policy".
