@@ -7,6 +7,7 @@ import re
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -269,10 +270,11 @@ def test_folder_is_deleted_only_after_a_confirmation(page: Page, cluster: Proxie
     page.route(re.compile(r"/v1/(count|kv)\?(?!.*limit)"), lambda to: to.continue_(url=f"{to.request.url}&limit=2"))
     sign_in(page)
     follow(page, "Keys")
-    expect(page.get_by_role("button")).to_have_text(["Sign out", "Search", "New key"])
+    expect(page.locator("form button")).to_have_text(["Search", "New key"])
     page.goto("/ui#keys?" + urlencode({"prefix": folder}))
     click(page, "Delete folder")
     expect(card(page, "Delete 3 keys?")).to_contain_text(folder)
+    expect(card(page, "Delete 3 keys?")).to_contain_text("This folder has no history")
     click(page, "Cancel")
     click(page, "Delete folder")
     expect(card(page, "Delete 3 keys?")).to_be_focused()
@@ -293,6 +295,50 @@ def keep_history(cluster: ProxiedCluster, prefix: str, **fields: int) -> None:
 def restore(page: Page, index: int, confirmation: str = "Restore") -> None:
     page.locator("section:has(dl)").nth(index).get_by_role("button", name="Restore this version").press("Enter")
     click(page, confirmation)
+
+
+@pytest.mark.extended
+def test_folder_lists_its_changes_and_says_before_a_delete_whether_it_has_history(
+    page: Page, cluster: ProxiedCluster
+) -> None:
+    keep_history(cluster, "shop/kept/")
+    for key in ("shop/plain", "shop/kept/a", f"shop/kept/{MARKUP}\u202e"):
+        put(cluster, key, b"value")
+    until_ok(lambda: call_as_root(cluster, "DELETE", kv_path(key)))
+    sign_in(page, create_token(cluster, "shop", "read:shop/", "write:shop/"))
+    follow(page, "Keys")
+    follow(page, "shop/")
+    changes = page.get_by_role("region", name="Changes")
+    shown = f"kept/{MARKUP}" + r"\u{202e}"
+    expect(changes.locator("td a")).to_have_text([shown, shown, "kept/a"])
+    expect(changes.locator("td:nth-child(3)")).to_have_text(["deleted", "written, 5 B", "written, 5 B"])
+    assert page.locator("main img").count() == 0
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    click(page, "Delete folder")
+    expect(card(page, "Delete 2 keys?")).to_contain_text("History is off for some or all keys")
+    click(page, "Cancel")
+    follow(page, "kept/")
+    expect(changes.locator("td a").last).to_have_text("a")
+    click(page, "Delete folder")
+    expect(card(page, "Delete 1 key?")).to_contain_text("This folder has history")
+    click(page, "Cancel")
+
+    writes = [{"op": "put", "key": f"shop/kept/{number}", "value": ""} for number in range(50)]
+    expect(changes.locator("tbody tr")).to_have_count(3)
+    until_ok(lambda: call_as_root(cluster, "POST", "/v1/txn?timeout=30s", {"operations": writes}))
+    click(page, "Reload changes")
+    expect(changes).to_contain_text("Showing the newest 50 of 53 changes.")
+    click(page, "Show older changes")
+    changes.get_by_role("link", name=MARKUP).first.press("Enter")
+    expect(page.locator("section").first).to_contain_text("deleted current")
+
+    page.go_back()
+    expect(changes.locator("tbody tr")).to_have_count(50)
+    page.clock.set_fixed_time(datetime.now(UTC) + timedelta(hours=2))
+    changes.get_by_label("Period").select_option("Last hour")
+    expect(changes).to_contain_text("No changes are recorded for this period.")
+    changes.get_by_label("Period").select_option("Last 24 hours")
+    expect(changes.locator("tbody tr")).to_have_count(50)
 
 
 @pytest.mark.extended

@@ -1,9 +1,12 @@
 // The page that deletes all keys of a folder and its subfolders, after a confirmation.
 
 import { get, remove, timeout } from "./api.js";
-import { alertCard, button, h, keyName, note, p, pageUrl, row, statusCard } from "./dom.js";
+import { alertCard, button, code, h, keyName, note, p, pageUrl, row, statusCard } from "./dom.js";
 import { breadcrumbs } from "./folders.js";
 import { count } from "./format.js";
+
+/** A plan for this time describes the policies that are in force now, whatever the browser's clock says. */
+const END_OF_TIME = "9999-01-01T00:00:00Z";
 
 export function deleteFolderPage({ prefix = "" }) {
   const content = h("div", {});
@@ -32,8 +35,7 @@ export function deleteFolderPage({ prefix = "" }) {
       if (!total) return show(statusCard("The folder has no keys."));
       const actions = row(button(`Delete ${count(total, "key")}`, deleteAll, "danger"), button("Cancel", back));
       const scope = p("This deletes every key that starts with ", keyName(prefix), ", including any added meanwhile.");
-      const risk = p("Only keys whose prefix keeps history can be restored.");
-      show(alertCard(`Delete ${count(total, "key")}?`, scope, risk, actions));
+      show(alertCard(`Delete ${count(total, "key")}?`, scope, await describeHistory(prefix), actions));
     } catch (problem) {
       fail("Cannot count the keys", p(problem.message));
     }
@@ -50,4 +52,18 @@ export function deleteFolderPage({ prefix = "" }) {
   if (!prefix) return alertCard("No folder is selected");
   ask();
   return [breadcrumbs(prefix), content];
+}
+
+/** Say whether a deletion would be recorded. The plan of a rollback tells, and needs only the read permission. */
+async function describeHistory(prefix) {
+  try {
+    const plan = await get("/v1/history", { prefix, at: END_OF_TIME, timeout });
+    if (plan.is_covered === undefined) return p("Only keys whose prefix keeps history can be restored.");
+    if (!plan.is_covered) return p("History is off for some or all keys of this folder. They cannot be restored.");
+    const command = code("kvstore rollback --prefix");
+    return p("This folder has history. ", command, " can restore the values for as long as its policy keeps them.");
+  } catch (problem) {
+    if (problem.status === 404) return p("This folder has no history, so the keys cannot be restored.");
+    return p(`Cannot tell whether this folder has history. ${problem.message}`);
+  }
 }

@@ -1,6 +1,7 @@
-// The keys page. It shows one folder, or the keys whose replicas differ.
+// The keys page. It shows one folder and its recorded changes, or the keys whose replicas differ.
 
 import { may, permittedPrefixes } from "./api.js";
+import { recentChanges } from "./changes.js";
 import { badge, button, card, code, field, form, h, input, keyName, link, literal, note, p, pageUrl } from "./dom.js";
 import { table } from "./dom.js";
 import { breadcrumbs, folderListing, folderOf } from "./folders.js";
@@ -35,6 +36,7 @@ export function keysPage({ prefix = "", after = "", different }, caller) {
     breadcrumbs(prefix),
     live("Keys", only.checked ? () => differing(scan) : folderListing(prefix, after)),
     prefix && !isFolder && p(link("history", { key: prefix }, "History of the key ", keyName(prefix))),
+    !only.checked && may(caller, "read", prefix) && recentChanges(prefix, folderOf(prefix)),
   ];
 }
 
