@@ -148,14 +148,18 @@ class PolicyEnforcer:
             outcome = await self._transact(limited)
         if recording is not None and recording.keys_with_leftovers:
             self._policies.cleanup.add(sorted(recording.keys_with_leftovers))
-        match outcome:
-            case TxnCompleted(OperationFailed(index, InvalidValue("out-of-range", _, str(number)))):
-                key, operation = request.operations[index]
-                if operations[index][1] is not operation and _is_in_own_range(operation, number):
-                    return PolicyViolation(key, policies[key].value_bytes_max)
-            case _:
-                pass
         return outcome
+
+    def violation_of(self, key: bytes, operation: AtomicOperation, reason: object) -> PolicyViolation | None:
+        """Return the violation if an increment failed only because of the range that _limit_growth() gave it.
+
+        An idempotency record stores such a failure as "out-of-range", so a replay needs this too.
+        """
+        if not (isinstance(reason, InvalidValue) and reason.reason == "out-of-range" and reason.number):
+            return None
+        if self._limit_growth(key, operation) is operation or not _is_in_own_range(operation, reason.number):
+            return None
+        return PolicyViolation(key, self._policies.table.policy_of(key).value_bytes_max)
 
     def _recording(self, keys: Sequence[bytes], author: Author | None) -> Recording | None:
         if not keys:

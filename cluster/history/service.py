@@ -14,6 +14,7 @@ from kvstore.cluster.history.cleaner import HistoryCleaner
 from kvstore.cluster.history.internal_keys import InternalKeys
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.requests import ListOutcome, ListRequest
 from kvstore.cluster.model.timeline import RollbackStep, Timeline, may_have_changed_unrecorded
 from kvstore.storage.record import Record
@@ -92,7 +93,7 @@ class HistoryService:
             return None
         histories, last = listed
         changes: list[tuple[bytes, Entry]] = []
-        for history in histories:
+        for history in _of_application_keys(histories):
             if history.last_ms >= since_ms:
                 timeline = await self._timeline(history, None, timeout_s, since_ms - 1)
                 changes += [(history.key, entry) for entry in timeline.entries if entry.time_ms >= since_ms]
@@ -106,7 +107,7 @@ class HistoryService:
         """Return the steps that bring a prefix back to its state at `at_ms`."""
         if (listed := await self._histories(prefix, after, timeout_s)) is None:
             return None
-        histories, last = listed
+        histories, last = _of_application_keys(listed[0]), listed[1]
         if self._policies.table.may_miss_changes_under(prefix, at_ms, self.now_ms()):
             histories, last = await self._with_unrecorded(histories, last, prefix, at_ms, after, timeout_s)
         steps: list[RollbackStep] = []
@@ -206,6 +207,11 @@ class HistoryService:
             return timeline.unsaved[name]
         record = await self._keys.read(name, timeout_s)
         return record.value if record else None
+
+
+def _of_application_keys(histories: Sequence[History]) -> list[History]:
+    """Leave out the idempotency records that release 0.2 recorded under a policy for the empty prefix."""
+    return [history for history in histories if not history.key.startswith(REGISTER_PREFIX)]
 
 
 def _cursor_of(history: History) -> bytes:

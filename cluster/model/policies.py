@@ -53,6 +53,8 @@ class PolicyTable(Struct, frozen=True):
 
     def policy_of(self, key: bytes) -> Policy:
         """Return the settings for a key. History and the size limit each come from the longest prefix that sets it."""
+        if key.startswith(REGISTER_PREFIX):  # The empty prefix must not match an idempotency record.
+            return NO_POLICY
         history = limit = NO_POLICY
         for prefix in sorted(filter(key.startswith, self.by_prefix)):
             policy = self.by_prefix[prefix]

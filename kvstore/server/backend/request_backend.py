@@ -63,6 +63,7 @@ class NodeBackend:
         self._cluster = cluster
         self._policies = cluster.policies
         self.limit_append = cluster.enforcer.limit_append
+        self.violation_of = cluster.enforcer.violation_of
         self.write_above = cluster.write_above
 
     @property

@@ -249,7 +249,10 @@ def results_of(
     if isinstance(outcome := completed.result, OperationFailed):
         reason, verb = outcome.reason, outcome_verb(edit for _, edit in edits)
         failed = context.service.backend.limit_append(*edits[outcome.index])
-        problem = Problem.from_error(operation_error(failed, reason, verb))
+        if violation := context.service.backend.violation_of(*edits[outcome.index], reason):
+            problem = failure_problem(violation, verb)
+        else:
+            problem = Problem.from_error(operation_error(failed, reason, verb))
         problem.receipt_header = _receipt(context, completed.replicas)
         problem.headers = REPLAYED * completed.is_replay
         problem.fields = {**problem.fields, **locations[outcome.index]}
