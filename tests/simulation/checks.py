@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.cluster.model.locks.vote import VoteOutcome
 from kvstore.storage.fences import merge_fences
-from kvstore.tools.verify.checkers import registers
+from kvstore.tools.verify.checkers import key_history, registers
+from kvstore.tools.verify.describe import describe_operation
 from kvstore.tools.verify.verdict import Verdict
 from tests.simulation import weak_races
 from tests.simulation.history import ClientOperation, Violation, is_write, to_verify_history
@@ -113,6 +114,9 @@ def check_run(world: SimulatedWorld) -> None:
     world.transactions.check(world.history.operations)
     if world.history.operations:
         _check_linearizable(world)
+    for finding in key_history.check(world.history_calls.history()).findings[:1]:
+        operations = (f"  {op.start:.4f}..{op.end} {describe_operation(op)}" for op in finding.operations)
+        raise Violation("\n".join([f"History of {finding.key}: {finding.message}", *operations]))
 
 
 def _check_linearizable(world: SimulatedWorld) -> None:

@@ -212,7 +212,7 @@ class SimulatedClient:
             )
         needed = max(request.needed for _, request in written)
         requests = [replace(request, needed=needed) for _, request in written]
-        result = await self.call(host, lambda node: _write_batch(node, requests), options.timeout_s)
+        result = await self.call(host, lambda node: write_batch(node, requests), options.timeout_s)
         for number, (operation, request) in enumerate(written):
             outcome = result[number] if isinstance(result, list) else result
             self._finish_write(operation, host, outcome, request.condition)
@@ -444,7 +444,7 @@ class SimulatedClient:
         )
 
 
-async def _write_batch(node: ClusterNode, requests: Sequence[WriteRequest]) -> list[WriteOutcome]:
+async def write_batch(node: ClusterNode, requests: Sequence[WriteRequest]) -> list[WriteOutcome]:
     """Send the writes as one batch, and return the outcome of each."""
     outcomes: dict[int, WriteOutcome] = {}
     ended = asyncio.get_running_loop().create_future()

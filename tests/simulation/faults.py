@@ -22,8 +22,10 @@ from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
+from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
+from kvstore.cluster.model.history import History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.prepared import PreparedBallots
@@ -39,6 +41,7 @@ from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.states import KeyStates
+from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.service import TransactionService
@@ -144,6 +147,7 @@ _BLOCKS = replace(
 _REQUEST_IDS = replace(ROUGH, request_ids=1.0)
 _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
+HISTORY = replace(coordinator_failures.QUIET, history_clients=4, duration_s=3.0, think_s=0.1, delay_s=0.003)
 
 
 MUTANTS = (
@@ -578,7 +582,7 @@ MUTANTS = (
         "at-least-not-looked-at",
         "A read waits for the version that its session has seen.",
         "A client does not see its own write.",
-        lambda: [patch("kvstore.cluster.node.read_at_least", lambda _, reader, request: reader.read(request))],
+        lambda: [patch("kvstore.cluster.routing.read_at_least", lambda _, reader, request: reader.read(request))],
         replace(_TRANSACTIONS, network_splits_rate=1.0),
     ),
     Mutant(
@@ -641,6 +645,69 @@ MUTANTS = (
             deletes=0.0,
             duration_s=6.0,
         ),
+    ),
+    Mutant(
+        "history-time-per-key",
+        "All entries of a transaction have the same time.",
+        "A rollback restores half of a transaction.",
+        lambda: [patch.object(PreparedChange, "finish", mutant_patches.finish_with_own_time)],
+        HISTORY,
+    ),
+    Mutant(
+        "history-time-goes-back",
+        "The time of an entry is not below that of the key's previous entry.",
+        "A rollback restores a change without an earlier one.",
+        lambda: [patch.object(History, "last_ms", 0)],
+        replace(HISTORY, skew_s=0.5),
+    ),
+    Mutant(
+        "history-written-for-one-key",
+        "A transaction writes an entry for each key that it changes.",
+        "An acknowledged change has no entry.",
+        lambda: [patch.object(PolicyEnforcer, "_recording", mutant_patches.record_first_key_only)],
+        HISTORY,
+    ),
+    Mutant(
+        "history-skipped-in-batches",
+        "The writes of a batch follow the policies of their keys.",
+        "An acknowledged change has no entry.",
+        lambda: [patch.object(RequestRouter, "begin_writes", mutant_patches.write_batch_without_policies)],
+        HISTORY,
+    ),
+    Mutant(
+        "history-records-needless-deletes",
+        "A delete of an absent key adds no entry.",
+        "Repeated deletes push the last value out of the history.",
+        lambda: [patch.object(History, "prepare_change", mutant_patches.prepare_every_delete)],
+        HISTORY,
+    ),
+    Mutant(
+        "history-erasure-forgotten",
+        "An erased history remembers that it is incomplete.",
+        "A rollback deletes a key that existed.",
+        lambda: [patch.object(History, "erased", lambda self: History(self.key, has_leftovers=True))],
+        replace(HISTORY, erasures=0.05),
+    ),
+    Mutant(
+        "history-trimming-forgotten",
+        "A history that has lost entries to its limit remembers that it is incomplete.",
+        "A rollback deletes a key that existed.",
+        lambda: [patch.object(History, "trimmed", mutant_patches.trim_and_stay_complete)],
+        replace(HISTORY, keep_versions=5),
+    ),
+    Mutant(
+        "history-cleaner-deletes-pages",
+        "The background work deletes only the pages and values that no entry needs.",
+        "Entries disappear although they are within the limit.",
+        lambda: [patch.object(History, "leftovers_end", property(lambda self: self.value_prefix + b"~"))],
+        replace(HISTORY, keep_versions=30, duration_s=6.0),
+    ),
+    Mutant(
+        "history-plan-skips-pages",
+        "A plan reads the pages that reach back to its time.",
+        "A rollback reports keys as unknown that it could restore.",
+        lambda: [patch.object(History, "pages_back_to", lambda self, at_ms: [] if at_ms > 0 else list(self.pages))],
+        HISTORY,
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -17,9 +17,11 @@ from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.membership.epochs import abort_change
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.changes import PutChange
+from kvstore.cluster.model.history import Entry, History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, txn_record_of
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
@@ -37,13 +39,14 @@ from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
+from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots import marks
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.transactions.transaction import Propose, Transaction
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.ranges import RangeBlock, RangeQuery, digest_of
 from kvstore.storage.record import Record, ReplicaState
@@ -295,3 +298,34 @@ def restore_stored_keys_only(block: RangeBlock, preimages: dict[bytes, Record | 
 
 def accept_whole_block(self, records, headers, floor):
     return {key: ReplicaState(records[key].ballot, records[key]) for key in headers}
+
+
+# -- history -----------------------------------------------------------------------------------------------------
+
+_finish_change = PreparedChange.finish
+_prepare_change = History.prepare_change
+_trimmed = History.trimmed
+_recording = PolicyEnforcer._recording
+
+
+def finish_with_own_time(self: PreparedChange, time_ms: int, *arguments: Any, **options: Any) -> Any:
+    own_ms = max(unix_ms_of(self.entry.version), self.history.last_ms)
+    return _finish_change(self, own_ms, *arguments, **options)
+
+
+def record_first_key_only(self: PolicyEnforcer, keys: Sequence[bytes], *arguments: Any) -> Any:
+    return _recording(self, keys[:1], *arguments)
+
+
+def write_batch_without_policies(self: RequestRouter, *arguments: Any) -> None:
+    self._coordinator.begin_writes(*arguments[:3])
+
+
+def prepare_every_delete(self: History, before: Record | None, after: Record, author: Any) -> Any:
+    change, writes = _prepare_change(self, before, after, author)
+    return change or PreparedChange(self, Entry.of(after, 0, author), frozenset()), writes
+
+
+def trim_and_stay_complete(self: History, *arguments: Any) -> History:
+    trimmed = _trimmed(self, *arguments)
+    return self if trimmed is self else structs.replace(trimmed, is_complete=True)

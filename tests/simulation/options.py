@@ -64,6 +64,14 @@ class SimulationOptions:
     """The share of a transaction client's steps that list all keys at one moment."""
     idempotency_keys: float = 0.0
     """The share of transactions that have an idempotency key, and may be retried at any node."""
+    history_clients: int = 0
+    """Extra clients that change keys with history, read their entries and plan rollbacks."""
+    keep_versions: int = 1_000
+    """The number of history entries that the first policy keeps."""
+    erasures: float = 0.0
+    """The share of a history client's steps that erase a key's history."""
+    policy_changes: float = 0.0
+    """The share of a history client's steps that change the policy, or remove it for a moment."""
 
     # The network. LinkConditions in network.py describes the fields from `delay_s` to `reordering`.
     delay_s: float = 0.0005
@@ -146,6 +154,10 @@ class SimulationOptions:
         """Whether a node may lose some or all of its stored state."""
         return bool(self.wipes or self.rollbacks or self.corruption or self.hidden_rollbacks_rate)
 
+    @property
+    def has_exact_clocks(self) -> bool:
+        return not (self.skew_s or self.drift or self.jumps_rate)
+
     def describe(self) -> str:
         """Return the options that differ from the defaults, as text."""
         default = SimulationOptions()
@@ -154,7 +166,24 @@ class SimulationOptions:
 
 
 def draw_options(seed: int) -> SimulationOptions:
-    """Return the options of a seed. In a third of all seeds, transaction clients replace some plain clients."""
+    """Return the options of a seed. A quarter of all seeds have history clients."""
+    options = _draw_options_without_history(seed)
+    if seed % 4 != 2:
+        return options
+    random = Random(f"history of {seed}")
+    return replace(
+        options,
+        history_clients=random.randint(2, 4),
+        keep_versions=random.choice((2, 5, 30, 1_000)),
+        erasures=random.choice((0.0, 0.03)),
+        policy_changes=random.choice((0.0, 0.03)),
+        move_bytes_per_s=max(options.move_bytes_per_s, 20_000),  # Histories have large values to move.
+        sweep_every_s=min(options.sweep_every_s, 10.0),
+    )
+
+
+def _draw_options_without_history(seed: int) -> SimulationOptions:
+    """Return a seed's other options. In a third of all seeds, transaction clients replace some plain clients."""
     options = _draw_single_key_options(seed)
     random = Random(f"transactions of {seed}")
     options = replace(options, request_ids=Random(f"request ids of {seed}").choice((0.0, 0.5, 1.0)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass
 from time import process_time
@@ -37,6 +38,8 @@ class SeedReport:
     outcomes: dict[str, int]
     healed_s: float
     """The time that the cluster took to converge after the faults were healed."""
+    history_outcomes: Counter[str]
+    """The number of the history clients' operations with each outcome."""
 
 
 def run_seed(
@@ -100,6 +103,7 @@ def _simulate(seed: int, options: SimulationOptions, verbose: bool, script: Scri
         world.injector.event_counts | world.epochs.event_counts,
         outcomes,
         world.healed_s,
+        Counter(operation.outcome for operation in world.history_calls.history()),
     )
 
 

@@ -51,6 +51,7 @@ QUICK = (
     "request-log-not-inherited",
     "dropped-requests-not-remembered",
     "retry-skips-the-prepare",
+    *(name for name in BY_NAME if name.startswith("history-")),
 )
 """These mutants are caught within a few seeds. Which seed catches one changes with any new protocol message."""
 

@@ -33,11 +33,13 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
+from kvstore.tools.verify.history import Recorder
 from tests.simulation.checks import LockChecker, VoteChecker
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.epoch_history import EpochHistory
 from tests.simulation.fault_injector import FaultInjector
 from tests.simulation.history import OperationHistory, Violation
+from tests.simulation.history_clients import HistoryClient
 from tests.simulation.lock_clients import LockClient, VoteClient
 from tests.simulation.loop import SimulationLoop, current_lifetime
 from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
@@ -113,6 +115,8 @@ class SimulatedWorld:
         self.locks = LockChecker()
         self.votes = VoteChecker()
         self.transactions = TransactionHistory()
+        self.history_calls = Recorder(self.loop.time)
+        """The operations of the history clients, in the format of `kvstore verify`."""
         self.state_losses: list[tuple[float, int, bytes | None]] = []
         """The (time, host, key) of each state loss. The key is None if the whole data directory was affected."""
         self._random = random
@@ -226,6 +230,8 @@ class SimulatedWorld:
         for machine in self.machines:
             machine.start()
         await self.wait_until(self.is_every_member_intact, 30.0, "the cluster has formed")
+        if options.history_clients:
+            await HistoryClient(self, "first", 0).turn_history_on()
         self.faults_end_s = self.loop.time() + options.duration_s
         self.load_ends_s = self.faults_end_s + 1.0
         self.injector = FaultInjector(self, self._random.getrandbits(64))
@@ -243,6 +249,10 @@ class SimulatedWorld:
                 for number in range(options.transaction_clients)
             ),
             *(RaceClient(self, f"r{number}", self._random.getrandbits(64)) for number in range(options.race_clients)),
+            *(
+                HistoryClient(self, f"y{number}", self._random.getrandbits(64))
+                for number in range(options.history_clients)
+            ),
         ]
         await self._run_all([*(client.run() for client in clients), *self.injector.fault_loops(), self._heal_later()])
         healed_s = self.loop.time()
@@ -398,6 +408,8 @@ class SimulatedWorld:
             result = await TransactionClient(self, "last", 0).snapshot("last", FINAL_READ_TIMEOUT_S)
             if not isinstance(result, TxnApplied):
                 raise Violation(f"Cannot read the accounts after the cluster has converged: {result}")
+        if self.options.history_clients:
+            await HistoryClient(self, "last", 0).read_everything(FINAL_READ_TIMEOUT_S)
 
     def raise_if_failed(self) -> None:
         """Raise Violation if the epochs are inconsistent, or if a callback or task has raised an exception."""

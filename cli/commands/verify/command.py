@@ -30,6 +30,7 @@ WORKLOADS = (
     "session",
     "watch",
     "snapshot",
+    "history",
 )
 """The workload names from kvstore/tools/verify/plan.py, repeated here so that `--help` need not import the client."""
 RATE_MAX = 5_000

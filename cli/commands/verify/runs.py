@@ -118,8 +118,8 @@ async def _run_on_endpoints(plan: RunPlan, endpoints: Sequence[str], progress: R
     for reason in dict.fromkeys(skipped.values()):
         progress.print_line(f"skipped {', '.join(name for name in skipped if skipped[name] == reason)}: {reason}")
     plan = replace(plan, workloads=[name for name in plan.workloads if name not in skipped])
-    result = await run_on_nodes(plan if plan.workloads else replace(plan, time_s=0), named, progress)
-    return replace(result, skipped=skipped)
+    result = await run_on_nodes(plan, named, progress)
+    return replace(result, skipped={**skipped, **result.skipped})
 
 
 async def _survey_store(plan: RunPlan, members: Sequence[str]) -> Survey:

@@ -28,12 +28,15 @@ def write_root_token(directory: Path) -> Credentials:
     return Credentials(token_file=str(path))
 
 
-async def create_offline_token(urls: Sequence[str], root: Credentials, prefix: str = "") -> Credentials:
+async def create_offline_token(
+    urls: Sequence[str], root: Credentials, prefix: str = "", *, admin: bool = False
+) -> Credentials:
     """Create a token that may read, write and lock under a prefix, and that also works on a node without a quorum.
 
-    Every node has accepted the token when this function returns. Raises ClusterFailed if a request fails.
+    With `admin`, it may also manage the policies there. Every node has accepted the token when this function returns.
+    Raises ClusterFailed if a request fails.
     """
-    allow = [f"{permission}:{prefix}" for permission in ("read", "write", "lock")]
+    allow = [f"{permission}:{prefix}" for permission in ("read", "write", "lock", *["admin"] * admin)]
     body = orjson.dumps({"name": "clients", "allow": allow, "offline": OFFLINE})
     request = Request("POST", TOKENS, headers={"Content-Type": "application/json"}, body=body, is_timed=False)
     try:

@@ -49,6 +49,13 @@ def _is_duration(value: Any) -> bool:
     return value is None
 
 
+def _is_entry(entry: Any) -> bool:
+    match entry:
+        case [int() | str(), int(), str() | None]:
+            return True
+    return False
+
+
 _ANY: Final = _Rule(lambda value: True, "a value")
 _NUMBER: Final = _Rule(lambda value: isinstance(value, int | float) and not isinstance(value, bool), "a number")
 _INTEGER: Final = _Rule(lambda value: type(value) is int, "an integer, without quotes")
@@ -64,6 +71,19 @@ _BALANCES: Final = _Rule(
     lambda value: isinstance(value, dict) and all(map(_INTEGER.is_valid, value.values())),
     "an object that maps accounts to integers",
 )
+_VALUES: Final = _Rule(
+    lambda value: isinstance(value, dict) and all(isinstance(text, str | None) for text in value.values()),
+    "an object that maps keys to strings or null",
+)
+_VERSIONS: Final = _Rule(
+    lambda value: isinstance(value, dict) and all(map(_VERSION.is_valid, value.values())),
+    "an object that maps keys to versions",
+)
+_ENTRIES: Final = _Rule(
+    lambda value: isinstance(value, list) and all(map(_is_entry, value)),
+    "a list of entries, each a list of a version, a time in milliseconds, and a string or null",
+)
+_KEYS: Final = _Rule(lambda value: isinstance(value, list) and all(map(_STRING.is_valid, value)), "a list of keys")
 _LEVEL: Final = _Rule(lambda value: value in list(Level), f"one of {', '.join(Level)}")
 _PROCESS: Final = _Rule(lambda value: type(value) in (str, int), "a string or an integer")
 
@@ -99,6 +119,9 @@ _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.TRANSFER: {**_VALUE, ("from",): _STRING, ("to",): _STRING, ("amount",): _INTEGER},
     OperationKind.EVENT: {("watcher",): _PROCESS},
     OperationKind.REPEAT: {("value",): _STRING},
+    OperationKind.CHANGE: {("value",): _VALUES},
+    OperationKind.POLICY: {("value",): _INTEGER},
+    OperationKind.PLAN: {("value",): _INTEGER},
 }
 """The fields that an invocation event must have, by operation kind."""
 _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
@@ -109,13 +132,17 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.COUNT: {("value",): _NUMBER},
     OperationKind.ACQUIRE: {("fence", "value"): _INTEGER},
     **dict.fromkeys((OperationKind.VOTE, OperationKind.RESULT), _VALUE),
+    OperationKind.CHANGE: {("value",): _VERSIONS},
+    OperationKind.ENTRIES: {("value",): _ENTRIES},
+    OperationKind.PLAN: {("value",): _VALUES},
 }
 """The fields that the completion event of a successful operation must have, by operation kind."""
-_OPTIONAL_NUMBERS: Final[Mapping[str, tuple[str, ...]]] = {
-    OperationKind.INCREMENT: ("sum", "max"),
-    OperationKind.AUDIT: ("min",),
+_OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
+    OperationKind.INCREMENT: {"sum": _NUMBER, "max": _NUMBER},
+    OperationKind.AUDIT: {"min": _NUMBER},
+    OperationKind.PLAN: {"unknown": _KEYS},
 }
-"""Optional fields that must be numbers if they are present, by operation kind."""
+"""The rules for fields that an event may have, by operation kind."""
 _NO_FIELDS: Final[_RequiredFields] = {}
 
 
@@ -134,10 +161,9 @@ def validate_event(event: Mapping[str, Any], builder: HistoryBuilder) -> dict[st
         _require_fields(event, _OP_AND_KEY)
     if "op" in event:
         normalized["op"] = _canonical_name(event["op"], "operation")
-    for name in event.keys() & _OPTIONAL_NUMBERS.get(
-        normalized.get("op") or builder.in_flight_kind(event["process"]) or "", ()
-    ):
-        _check_field(event, name, _NUMBER)
+    optional = _OPTIONAL_FIELDS.get(normalized.get("op") or builder.in_flight_kind(event["process"]) or "", {})
+    for name in event.keys() & optional.keys():
+        _check_field(event, name, optional[name])
     if kind == INVOKE:
         _require_fields(event, _INVOCATION_FIELDS.get(normalized["op"], _NO_FIELDS))
         if normalized["op"] in (OperationKind.ADD, OperationKind.READ_ALL):  # The level decides how a set is checked.

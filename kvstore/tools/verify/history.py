@@ -125,6 +125,23 @@ class OperationKind(StrEnum):
     """
     EVENT = "event"
     """A watch event about `key`, delivered to `watcher`. It records `value` (null if deleted) and `version`."""
+    POLICY = "policy"
+    """Keep `value` history entries of each key that has the prefix `key`. The value 0 turns history off."""
+    CHANGE = "change"
+    """Atomically write keys under the prefix `key`. `value` maps each key to its new value, or to null for a delete.
+
+    On success, the recorded `value` maps each key to its new version.
+    """
+    ENTRIES = "entries"
+    """Read the history of `key`. On success, `value` lists the version, time and value of each entry, newest first."""
+    ERASE = "erase"
+    """Erase the history of `key`."""
+    PLAN = "plan"
+    """Plan a rollback of the prefix `key` to the time `value`, in milliseconds.
+
+    On success, `value` maps keys to the values that they would have afterwards, and `unknown` lists the keys that the
+    store cannot restore. The invocation has `past` if that time had passed on the clocks of all nodes.
+    """
 
 
 class HistoryError(Exception):

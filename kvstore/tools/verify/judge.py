@@ -10,6 +10,7 @@ from kvstore.tools.verify.checkers import (
     convergence,
     counters,
     idempotency,
+    key_history,
     locks,
     registers,
     sessions,
@@ -44,6 +45,7 @@ CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], 
     (_has_kind(OperationKind.TRANSFER, OperationKind.AUDIT), bank.check),
     (_has_kind(OperationKind.REPEAT), idempotency.check),
     (watches.is_watch_operation, watches.check),
+    (_has_kind(*key_history.KINDS), key_history.check),
 )
 """The fast consistency checkers, each with a predicate that selects the operations it applies to.
 

@@ -86,6 +86,7 @@ class LoadGenerator:
                 if number % (WORKLOADS[name].group_size or plan.concurrency) == 0:
                     workload = WORKLOADS[name](f"{plan.prefix}{number}/" if number else plan.prefix, self._members)
                 self._workers.append((workload, self._new_worker(name, workload_index, number)))
+        self._first_workers = dict(reversed(self._workers))
 
     async def __aenter__(self) -> LoadGenerator:
         if self._members.nodes is not None:
@@ -104,6 +105,18 @@ class LoadGenerator:
     async def __aexit__(self, *raised: object) -> None:
         await self._exit_stack.aclose()
 
+    async def set_up(self, progress: RunProgress) -> dict[str, str]:
+        """Prepare the store for the workloads. Drop those that cannot run, and return the reason for each."""
+        skipped = {}
+        for workload, worker in self._first_workers.items():
+            worker.store.timeout_s = FINAL_READ_TIMEOUT_S
+            if (reason := await workload.set_up(worker)) is not None:
+                skipped[workload.name] = reason
+                progress.print_line(f"skipped {workload.name}: {reason}")
+            worker.store.timeout_s = TIMEOUT_S
+        self._workers = [(workload, worker) for workload, worker in self._workers if workload.name not in skipped]
+        return skipped
+
     def history(self) -> History:
         """Return the history recorded so far."""
         return self.journal.recorder.history()
@@ -114,7 +127,7 @@ class LoadGenerator:
         Return a message for each time that the cluster failed to recover from a fault.
         """
         stop = asyncio.Event()
-        end_s = time.monotonic() + time_s
+        end_s = time.monotonic() + (time_s if self._workers else 0)
         failed = []
         async with asyncio.TaskGroup() as group:
             for workload, worker in self._workers:
@@ -145,6 +158,12 @@ class LoadGenerator:
         except TimeoutError:
             failed.append(f"timeout: the final reads did not finish within {FINAL_READS_S_MAX:.0f} s")
         return failed
+
+    async def tear_down(self) -> list[str]:
+        """Remove what the workloads have stored besides their keys. Return a message for each failure."""
+        async with self._new_client(list(self._addresses.values()), FINAL_READ_TIMEOUT_S) as client:
+            messages = [await workload.tear_down(client, keep=self.plan.keep) for workload in self._first_workers]
+        return [message for message in messages if message is not None]
 
     async def clean(self) -> str:
         """Delete the test keys of the verification run.

@@ -10,6 +10,7 @@ from pathlib import Path
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.tools.verify.workloads.atomic_operations import IdempotencyWorkload, IncrementWorkload
 from kvstore.tools.verify.workloads.bank import BankWorkload
+from kvstore.tools.verify.workloads.key_history import HistoryWorkload
 from kvstore.tools.verify.workloads.keys import (
     ConvergenceWorkload,
     CounterWorkload,
@@ -40,6 +41,7 @@ TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     SessionWorkload,
     WatchWorkload,
     SnapshotWorkload,
+    HistoryWorkload,
 )
 """The test workloads that need transactions or other newer features, and so cannot run on older kvstore nodes."""
 WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}

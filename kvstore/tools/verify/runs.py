@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -56,12 +56,14 @@ async def run_on_nodes(plan: RunPlan, nodes: Mapping[str, str], progress: RunPro
     notes: list[str] = []
     async with LoadGenerator(plan, nodes) as load:
         try:
+            skipped = await load.set_up(progress)
             await load.run(plan.time_s, progress)
             progress.print_line("running the final reads")
             notes += await load.finish()
         finally:
+            notes += await load.tear_down()
             notes.append(f"kept the keys under {plan.prefix} (--keep)" if plan.keep else await load.clean())
-        return RunResult(load.history(), notes=notes)
+        return RunResult(_without(skipped, load.history()), notes=notes, skipped=skipped)
 
 
 async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
@@ -81,7 +83,8 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
         progress.print_line(f"{plan.nodes} nodes are ready after {time.monotonic() - began_s:.1f} s")
         urls = {name: cluster.urls[name] for name in cluster.names}
         if plan.tokens:
-            plan = replace(plan, credentials=await create_offline_token(list(urls.values()), root, plan.prefix))
+            credentials = await create_offline_token(list(urls.values()), root, plan.prefix, admin=True)
+            plan = replace(plan, credentials=credentials)
             progress.print_line("the nodes require access tokens, and the workloads use an offline token")
         faults = [kind for kind in plan.faults if not (skip_message and kind == DiskFullFault.name)]
         schedule = FaultSchedule(cluster, faults, plan.time_s, plan.seed)
@@ -89,6 +92,7 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
             progress.print_line(f"planned fault {fault.name} for {fault.duration_s:.1f} s: {fault.description}")
         spare_addresses = [cluster.urls[name] for name in cluster.spares if schedule.changes_members]
         async with LoadGenerator(plan, urls, spare_addresses) as load:
+            skipped = await load.set_up(progress)
             failures = await load.run(WARM_UP_S + plan.time_s, progress, schedule)
             await cluster.heal()
             try:
@@ -101,7 +105,13 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
                 failures = await load.finish()
             schedule.count_affected(load.journal.timings)
             notes = [skip_message] if skip_message else []
-            return RunResult(load.history(), schedule.faults, schedule.unobserved_kinds(), failures, notes)
+            history = _without(skipped, load.history())
+            return RunResult(history, schedule.faults, schedule.unobserved_kinds(), failures, notes, skipped)
+
+
+def _without(workloads: Container[str], history: History) -> History:
+    """Return the history without the failed set-up of skipped workloads."""
+    return History(operation for operation in history if operation.extra.get("workload") not in workloads)
 
 
 async def _mount_small_disk(directory: Path, plan: RunPlan) -> tuple[SmallDisk | None, str]:

@@ -55,6 +55,15 @@ def test_token_is_created_used_listed_and_revoked(cli: Cli, tmp_path: Path) -> N
     assert (rejected.code, "KVSTORE_TOKEN" in rejected.err) == (ExitCode.NOT_ALLOWED, True)
 
 
+def test_verify_skips_the_history_workload_without_the_admin_permission(cli: Cli, tmp_path: Path) -> None:
+    token = cli("token", "create", "checker", "--allow=read:verify/", "--allow=write:verify/").out.decode().strip()
+    options = "--workload=register,history", "--time=0.3s", f"--data={tmp_path}", "-o", "json"
+    report = cli("verify", *options, KVSTORE_TOKEN=token).json()
+    assert report["verdict"] == "valid"
+    assert "admin:verify/" in report["skipped"]["history"]
+    assert [row["workload"] for row in report["done"]] == ["register"]
+
+
 def test_offline_time_is_shown_by_list_and_whoami(cli: Cli) -> None:
     token = cli("token", "create", "till", "--offline=36h").out.decode().strip()
     assert cli("token", "whoami", KVSTORE_TOKEN=token).json()["offline"] == "36h"

@@ -14,6 +14,7 @@ import aiohttp
 from aiohttp import web
 
 from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
+from kvstore.api.paths import CHANGES, HISTORY
 
 INJECTION_RATE = 0.3
 """The probability that the proxy misbehaves when it has the chance. It always takes the first one."""
@@ -24,6 +25,7 @@ BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
     "lost-event", "late-event", "older-version", "no-snapshots", "older-member", "plain-listing",
+    "lost-entry", "short-plan", "no-change-listing",
 )  # fmt: skip
 
 
@@ -73,6 +75,8 @@ class FaultyNode:
         await self._session.close()
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.path == CHANGES and self._bug == "no-change-listing":
+            return await self._forward(request.clone(rel_url="/v1/no-such-route"), b"")
         body = await request.read()
         if request.path == "/v1/watch":
             return await self._stream(request)
@@ -86,6 +90,8 @@ class FaultyNode:
             return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}not-yet-supported", **problem}, status=503)
         if "snapshot" in request.query and self._bug == "plain-listing":
             return await self._list_without_snapshot(request)
+        if request.method == "GET" and request.path.startswith(HISTORY):
+            return await self._read_history(request)
         if request.path.startswith("/v1/incr/") and self._injects("double-increment"):
             await self._forward(request, body)
         if (fake := self._faker_for(request)) is not None and self._should_inject():
@@ -124,6 +130,18 @@ class FaultyNode:
         self.injections += "after" not in query
         async with self._session.get(self._target + request.path, params=query) as response:
             return web.json_response(await response.json() | {"snapshot": "none"}, status=response.status)
+
+    async def _read_history(self, request: web.BaseRequest) -> web.Response:
+        """Leave out the second entry of a history, or the first step of a rollback plan."""
+        response = await self._forward(request, b"")
+        page = json.loads(response.text or "")
+        if len(page.get("entries", ())) > 2 and self._injects("lost-entry"):
+            del page["entries"][1]
+        elif page.get("changes") and self._injects("short-plan"):
+            del page["changes"][0]
+        else:
+            return response
+        return web.json_response(page)
 
     async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
         async with self._session.get(self._target + request.raw_path) as response:

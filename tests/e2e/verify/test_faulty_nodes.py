@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import kvstore
 from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.verify.judge import judge
 from kvstore.tools.verify.load import LoadGenerator
@@ -16,6 +17,7 @@ from kvstore.tools.verify.plan import RunPlan
 from kvstore.tools.verify.verdict import Finding
 from kvstore.tools.verify.workloads import watches
 from kvstore.tools.verify.workloads.worker import Workload, WorkloadClient
+from tests.e2e.verify.campaign import SilentProgress
 from tests.e2e.verify.faulty_node import FaultyNode
 from tests.support.cli_runner import Cli, CommandResult
 from tests.support.cluster_harness import ClusterHarness
@@ -51,8 +53,10 @@ async def findings_for(node: ClusterHarness, bug: str, workload: str, directory:
 
     with FaultyNode(node.url("n1"), bug) as faulty:
         async with LoadGenerator(RunPlan(directory, 0, workloads=[workload]), {"n1": faulty.url}) as load:
+            assert not await load.set_up(SilentProgress())
             await asyncio.gather(*starmap(run_steps, load._workers))
             await load.finish()
+            assert not await load.tear_down()
             return judge(load.history()).findings
 
 
@@ -100,6 +104,8 @@ async def test_each_injected_bug_fails_its_check(
         ("lost-event", "watch", "the final state is"),
         ("late-event", "watch", "out of order"),
         ("refused-but-applied", "watch", "from a rejected write"),
+        ("lost-entry", "history", "has no entry"),
+        ("short-plan", "history", "The plan for the time"),
     ],
 )
 async def test_finding_describes_the_injected_bug(
@@ -125,6 +131,14 @@ def test_snapshot_workload_is_skipped_without_snapshots(node: ClusterHarness, tm
     assert "skipped snapshot: not supported by the store" in result.err
 
 
+@pytest.mark.extended
+def test_history_workload_is_skipped_on_a_release_with_known_faults(node: ClusterHarness, tmp_path: Path) -> None:
+    with FaultyNode(node.url("n1"), "no-change-listing") as older:
+        result = verify(older.url, tmp_path, "register,history", "0.3s")
+    assert result.code == ExitCode.DONE, result.err
+    assert "skipped history: not supported by the store" in result.err
+
+
 def test_correct_node_is_valid_and_the_run_deletes_its_keys(node: ClusterHarness, tmp_path: Path) -> None:
     with FaultyNode(node.url("n1"), "none") as correct:
         result = verify(correct.url, tmp_path, "all")
@@ -134,6 +148,11 @@ def test_correct_node_is_valid_and_the_run_deletes_its_keys(node: ClusterHarness
     assert all(row["ok"] for row in report["done"])
     listed = Cli(node.endpoints)("list", f"verify/{report['run']}/", "-o", "json").json()
     assert not listed["keys"]
+    assert report["skipped"].keys() == {"convergence"}
+    with kvstore.connect(node.endpoints) as client:
+        assert not client.policies()
+        with pytest.raises(kvstore.NotFound):
+            next(client.prefix_history(f"verify/{report['run']}/"))
     assert any("votes" in line for line in report["told"])
 
 

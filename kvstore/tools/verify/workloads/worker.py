@@ -40,6 +40,8 @@ READS = frozenset(
         OperationKind.RESULT,
         OperationKind.INSPECT,
         OperationKind.AUDIT,
+        OperationKind.ENTRIES,
+        OperationKind.PLAN,
     }
 )
 CONFLICTS = (ConditionFailed, LockHeld, LockLost)
@@ -75,10 +77,11 @@ class RunJournal:
 
 @dataclass(frozen=True, slots=True)
 class Completion(Generic[T]):
-    """The outcome of a recorded operation and, if it succeeded, the client's return value."""
+    """The outcome of a recorded operation, with the client's return value or error."""
 
     outcome: Outcome
     result: T | None = None
+    error: KvstoreError | None = None
 
     @property
     def is_ok(self) -> bool:
@@ -175,12 +178,13 @@ class WorkloadClient:
         call = journal.recorder.begin(process, kind, key, **{**origin_fields, **fields})
         outcome = Outcome.UNKNOWN
         completion_fields = {}
-        result = None
+        result = store_error = None
         try:
             result = await request()
             completion_fields = result_fields(result)
             outcome = Outcome.OK
         except KvstoreError as raised:
+            store_error = raised
             outcome, completion_fields = classify_error(raised, kind)
         except (KeyError, ValueError, TypeError) as error:  # The response does not match the API.
             outcome = Outcome.FAIL if kind in READS else Outcome.UNKNOWN
@@ -192,7 +196,7 @@ class WorkloadClient:
             if outcome is Outcome.UNKNOWN:
                 journal.unknown += 1
                 self.process = next(journal.numbers)
-        return Completion(outcome, result)
+        return Completion(outcome, result, store_error)
 
 
 def classify_error(error: KvstoreError, kind: OperationKind) -> tuple[Outcome, dict[str, Any]]:
@@ -252,6 +256,17 @@ class Workload(ABC):
         """Create a workload whose keys, locks and votes all have names that start with `prefix`."""
         self._prefix = prefix
         self._members = members
+
+    async def set_up(self, worker: WorkloadClient) -> str | None:
+        """Prepare the store before the first step. Return the reason if the workload must be skipped."""
+        return None
+
+    async def tear_down(self, client: AsyncClient, *, keep: bool) -> str | None:
+        """Remove what the workload has stored besides its keys, and return a message if that fails.
+
+        With `keep`, its data stays and only its settings are removed. This is also called after a failed `set_up`.
+        """
+        return None
 
     @abstractmethod
     async def step(self, worker: WorkloadClient) -> None:
