@@ -32,6 +32,7 @@ from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import Merge, PutChange, highest_fence_seen
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import HISTORY_PREFIX
 from kvstore.cluster.model.requests import (
     Conflict,
     FencedReadOutcome,
@@ -165,7 +166,9 @@ class Coordinator:
         return self._own_id in self._context.peer_health.writable(self._topology().replicas_of(request.key))
 
     def _check_request(self, request: WriteRequest) -> NoDiskSpace | ReplicasUnavailable | None:
-        return self.check_writable(request.needed, needs_disk_space=request.value is not None)
+        """A history is written outside a transaction only to make it smaller, which frees space."""
+        needs_disk_space = request.value is not None and not request.key.startswith(HISTORY_PREFIX)
+        return self.check_writable(request.needed, needs_disk_space=needs_disk_space)
 
     def check_writable(self, needed: int, *, needs_disk_space: bool) -> NoDiskSpace | ReplicasUnavailable | None:
         """Return the rejection for a write if this node is too unhealthy to coordinate it, and None otherwise.

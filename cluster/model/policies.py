@@ -18,6 +18,11 @@ ENDED_PERIODS_MAX = 256
 _coverage_of = lru_cache(1_024)(Coverage.of)
 CHANGE_RETENTION_MS = 720_000
 """How long the table remembers that a prefix's policy changed, which is longer than any write may be retried."""
+HISTORY_NEEDS_SPACE = (
+    "Disk full: a key with history cannot be deleted, because its history needs space to record the deletion. "
+    "Free space with `kvstore history KEY --erase`, or run `kvstore policy remove PREFIX` and then delete the key "
+    "outside a transaction"
+)
 
 
 class Policy(Struct, frozen=True):

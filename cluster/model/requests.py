@@ -236,6 +236,8 @@ class NoDiskSpace(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Reports that the coordinator's disk is full, so the write was not applied. The client is shown `reason`."""
 
     reason: str
+    is_for_history: bool = False
+    """True if a delete was rejected only because its history entry needs space."""
 
 
 class PolicyViolation(msgspec.Struct, frozen=True, gc=False):

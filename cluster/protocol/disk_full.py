@@ -2,7 +2,8 @@
 
 Deletes must succeed, because they are how an operator frees space. Lock operations must succeed too. Otherwise a full
 disk would let leases expire under their holders, and a cleanup job may itself need a lock. The internal keys of locks
-and votes are small and are overwritten in place, so they need almost no space.
+and votes are small and are overwritten in place, so they need almost no space. The deletion of a key with history
+does need space, so an operator must be able to erase a history and to remove a policy.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
 from kvstore.cluster.model.intents import TransactionStep, WriteIntent
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.protocol.messages.replication import Change
 from kvstore.storage.record import Record, is_intent
 
@@ -23,6 +25,8 @@ REGISTER_BYTES_MAX = 4_096
 def needs_disk_space(key: bytes, record: Record, held: Record | None) -> bool:
     """Return True if a replica needs free disk space to replace its record `held` with `record`."""
     if record.value is None or is_intent(held) or (held is not None and held.version == record.version):
+        return False
+    if key == POLICIES_KEY:  # Even the removal of a policy can make the table grow, but its size is bounded.
         return False
     before = len(held.value) if held is not None and held.value is not None else 0
     return not key.startswith(REGISTER_PREFIX) or len(record.value) > max(REGISTER_BYTES_MAX, before)

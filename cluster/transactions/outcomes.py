@@ -11,6 +11,7 @@ from kvstore.cluster.model.coverage import Coverage
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnApplied, TxnOutcome
 from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, SetAction
+from kvstore.cluster.model.policies import HISTORY_NEEDS_SPACE
 from kvstore.cluster.model.requests import (
     InvalidFence,
     NodeOverloaded,
@@ -20,6 +21,11 @@ from kvstore.cluster.model.requests import (
     Unknown,
 )
 from kvstore.storage.keyspace import key_in_partition, partition_of
+
+RECORD_NEEDS_SPACE = (
+    "Disk full: a transaction or an idempotency record needs free space, even for a delete. "
+    "Delete the keys outside a transaction and without an Idempotency-Key"
+)
 
 
 class TxnIdempotencyKey(Struct, frozen=True):
@@ -100,6 +106,17 @@ class TransactionRequest(Struct, frozen=True):
     def only_deletes(self) -> bool:
         """Return True if the request is a single delete, which could also run as a plain write."""
         return [operation.action for _, operation in self.operations] == [SetAction(None)]
+
+    @property
+    def deleted_keys(self) -> list[bytes]:
+        actions = ((key, operation.action) for key, operation in self.operations)
+        return [key for key, action in actions if isinstance(action, SetAction) and action.value is None]
+
+    def disk_full(self, reason: str) -> NoDiskSpace:
+        """Return the rejection for a full disk. If the request deletes keys, say why that does not work this time."""
+        if self.history is not None and not self.history.coverage.keys().isdisjoint(self.deleted_keys):
+            return NoDiskSpace(HISTORY_NEEDS_SPACE, is_for_history=True)
+        return NoDiskSpace(RECORD_NEEDS_SPACE if self.deleted_keys else reason)
 
 
 class TxnCompleted(Struct, frozen=True):

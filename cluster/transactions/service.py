@@ -62,6 +62,7 @@ from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.first_ballots import FirstBallots
 from kvstore.cluster.transactions.history_transaction import HistoryTransaction
 from kvstore.cluster.transactions.outcomes import (
+    RECORD_NEEDS_SPACE,
     NotYetSupported,
     TransactionOutcome,
     TransactionRequest,
@@ -163,7 +164,8 @@ class TransactionService:
                 return ReplicasUnavailable(request.needed, 0, (), KEY_FROM_THE_FUTURE)
             self._context.ballots.absorb(ballot_of(created_ms, 0, 0))  # This covers a batch that the request joins.
         if (local_rejection := self._coordinator.check_writable(request.needed, needs_disk_space=True)) is not None:
-            return local_rejection
+            is_full = isinstance(local_rejection, NoDiskSpace)
+            return request.disk_full(local_rejection.reason) if is_full else local_rejection
         for index, (key, operation) in enumerate(request.operations):
             if operation.fence is None:
                 continue
@@ -383,10 +385,8 @@ class TransactionService:
         for key, needed in [(record_key, topology.majority), *((key, request.needed) for key, _ in request.operations)]:
             alive = writable(node_ids := topology.replicas_of(key))
             if (reachable := topology.votes_of(key)(alive)) < min(needed, topology.n):
-                if request.only_deletes and alive != writable(node_ids, needs_space=False):
-                    return NoDiskSpace(
-                        "Disk full: the key's replicas have no free space, and accept only plain deletes"
-                    )
+                if request.deleted_keys and alive != writable(node_ids, needs_space=False):
+                    return request.disk_full(RECORD_NEEDS_SPACE)
                 return ReplicasUnavailable(needed, reachable, topology.names(alive))
         return None
 

@@ -52,6 +52,7 @@ async def delete(store: Store, prefix: str, options: CallOptions, progress: Prog
                 "Delete the prefix again"
             )
             detail += "." if options.idempotency_key is None else " with a new idempotency key."
+            detail += f" {error.detail}" if error.code == "disk-full" else ""
             raise OutcomeUnknown(detail, deleted=total) from error
         total += page_count
         if progress is not None:

@@ -236,6 +236,18 @@ class WriteTransaction(ReadTransaction):
         self.is_dirty = True
         self._connection.execute(schema.DROP_REGISTER, (key,))
 
+    def without_secure_delete(self, work: Callable[[WriteTransaction], T]) -> T:
+        """Run `work` without overwriting the data that it deletes, as some builds of SQLite do by default.
+
+        Overwriting needs as much journal space as the deleted data takes up.
+        """
+        (setting,) = self._connection.execute("PRAGMA secure_delete").fetchone()
+        self._connection.execute("PRAGMA secure_delete = OFF")
+        try:
+            return work(self)
+        finally:
+            self._connection.execute(f"PRAGMA secure_delete = {('OFF', 'ON', 'FAST')[setting]}")
+
     def in_savepoint(
         self, work: Callable[[WriteTransaction], T], errors: tuple[type[Exception], ...]
     ) -> tuple[T | None, Exception | None, bool]:

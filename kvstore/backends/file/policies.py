@@ -6,18 +6,18 @@ force for all processes as soon as it is committed.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 
 from kvstore.api.validation import invalid_parameter
 from kvstore.backends.list_cursor import end_of_subtree
-from kvstore.backends.local_ops import ValidatedOp
+from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.cluster.model.history import HISTORY_PREFIX, Author, History, Writes, history_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AddAction, AppendAction, SetAction
-from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, Policy, PolicyTable
-from kvstore.errors import BadRequest, TooLarge
+from kvstore.cluster.model.policies import HISTORY_NEEDS_SPACE, NO_POLICY, POLICIES_KEY, Policy, PolicyTable
+from kvstore.errors import BadRequest, DiskFull, TooLarge
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
@@ -107,6 +107,19 @@ _decode_policies = lru_cache(16)(FilePolicies)
 
 def read_policies(file: ReadTransaction) -> FilePolicies:
     return _decode_policies(file.register(POLICIES_KEY).value)
+
+
+def blame_history(scope: Sequence[BatchItem] | bytes, file: ReadTransaction) -> None:
+    """Raise a DiskFull that names history, if these operations or the deletion of this prefix would be recorded."""
+    policies = read_policies(file)
+    if isinstance(scope, bytes):
+        is_recorded = policies.table.has_history_under(scope)
+    else:
+        actions = [(item.key, item.edit.action) for item in scope if isinstance(item, ValidatedOp)]
+        deleted = [key for key, action in actions if isinstance(action, SetAction) and action.value is None]
+        is_recorded = any(policies.of(key).keep_versions for key in deleted)
+    if is_recorded:
+        raise DiskFull(f"{HISTORY_NEEDS_SPACE}. Nothing was written.")
 
 
 def read_history(file: ReadTransaction, key: bytes) -> History:

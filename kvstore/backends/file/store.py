@@ -34,6 +34,7 @@ from kvstore.backends.file.entries import NeedsWriteTransaction
 from kvstore.backends.file.history import FileHistory
 from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fingerprints
 from kvstore.backends.file.lock_waiter import FileLockWaiter
+from kvstore.backends.file.policies import blame_history
 from kvstore.backends.file.register import Contender, FileLeaseTracker, FileRegister, LockRegister
 from kvstore.backends.file.storage_errors import register_client_error, to_client_error
 from kvstore.backends.file.transaction_runner import TransactionRunner
@@ -53,7 +54,7 @@ from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, lock_key, lock_name_of, token_digest
 from kvstore.cluster.model.locks.vote import Vote, vote_key
 from kvstore.cluster.runtime.clock import Clock, SystemClock
-from kvstore.errors import KvstoreError, LockHeld, Unavailable
+from kvstore.errors import DiskFull, KvstoreError, LockHeld, Unavailable
 from kvstore.storage.engine import StorageError
 from kvstore.storage.keyspace import end_of_prefix
 from kvstore.storage.shared_file.direct import DirectReadDeclined
@@ -178,7 +179,7 @@ class FileStore(LocalStore):
 
         is_repeatable = options.idempotency_key is not None
         work = partial(file_listing.delete_page, bounds[0], ListCursor(prefix, after), level, is_repeatable)
-        deleted, next_after = await self._write_once(identify, work, options)
+        deleted, next_after = await self._write_once(identify, work, options, bounds[0])
         return deleted, next_after
 
     async def page(
@@ -269,6 +270,7 @@ class FileStore(LocalStore):
             lambda: with_legacy_fingerprints(fingerprint(), items, level),
             work,
             options,
+            items,
             is_read=not any(edit.writes for edit in edits),
         )
 
@@ -278,32 +280,36 @@ class FileStore(LocalStore):
             return Fingerprints(versioned, legacy.file_transaction(operations))
 
         is_read = not any(operation.edit.writes for operation in operations)
-        return await self._write_once(identify, partial(entries.run_transaction, operations), options, is_read=is_read)
+        work = partial(entries.run_transaction, operations)
+        return await self._write_once(identify, work, options, operations, is_read=is_read)
 
     async def _write_once(
         self,
         identify: Callable[[], Fingerprints],
         work: idempotency.Work,
         options: CallOptions,
+        scope: Sequence[BatchItem] | bytes,
         *,
         is_read: bool = False,
     ) -> list[Any]:
         """Run `work` in a write transaction, or replay the results recorded under the call's idempotency key.
 
         `identify` computes the hashes that identify the request. It is called only if there is an idempotency key.
+        `scope` has the request's operations, or the prefix that it deletes.
         """
-        timeout_s = options.timeout_s
-        if (key := options.idempotency_key) is None:
-            return await self._write(lambda file: work(file, self._clock.wall_ms()), timeout_s, is_read=is_read)
-        request = identify()
-        run_once = partial(idempotency.run_once, key, request, work)
+        lookup = None
+        if (key := options.idempotency_key) is not None:
+            request = identify()
+            work = partial(idempotency.run_once, key, request, work)
+            lookup = partial(idempotency.recorded_results, key, request)
         try:
-            return await self._write(lambda file: run_once(file, self._clock.wall_ms()), timeout_s, is_read=is_read)
-        except Unavailable:  # The file is locked, read-only or full, but its idempotency record may still be readable.
+            return await self._write(lambda file: work(file, self._clock.wall_ms()), options.timeout_s, is_read=is_read)
+        except Unavailable as error:  # The file is locked, read-only or full, but it may still be readable.
             with suppress(StorageError):
-                lookup = partial(idempotency.recorded_results, key, request)
-                if (results := await self._runner.read(lookup, RECORD_LOOKUP_TIMEOUT_S)) is not None:
+                if lookup and (results := await self._runner.read(lookup, RECORD_LOOKUP_TIMEOUT_S)) is not None:
                     return results
+                if isinstance(error, DiskFull):
+                    await self._runner.read(partial(blame_history, scope), RECORD_LOOKUP_TIMEOUT_S)
             raise
 
     # -- locks -----------------------------------------------------------------------------------------------------

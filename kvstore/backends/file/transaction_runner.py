@@ -18,6 +18,7 @@ from typing import TypeVar
 from kvstore.backends.scheduling import timers, waits
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.errors import KvstoreError
+from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.shared_file.errors import FileBusy, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.group_commit import QueuedWrite, WriteQueue
@@ -60,7 +61,11 @@ class TransactionRunner:
 
         Concurrent writes share one commit. Cancelling the call does not stop or undo a transaction that has started.
         """
-        return await self._run_with_retries(partial(self._write_once, work), timeout_s)
+        try:
+            return await self._run_with_retries(partial(self._write_once, work), timeout_s)
+        except OutOfDiskSpace:  # Deleting is the way out of a full disk, so it must need as little space as possible.
+            attempt = partial(self._write_once, lambda file: file.without_secure_delete(work))
+            return await self._run_with_retries(attempt, timeout_s)
 
     async def close(self) -> None:
         """Close the file after the worker's transactions have finished.

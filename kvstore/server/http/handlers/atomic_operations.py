@@ -225,11 +225,8 @@ async def transact(
                 if is_optional
                 else Problem("not-yet-supported", detail)
             )
-        case NoDiskSpace() if is_optional and request.only_deletes:
-            raise invalid_parameter(
-                "idempotency",
-                "the disk is too full for an idempotency record; retry the delete without an Idempotency-Key",
-            )
+        case NoDiskSpace(is_for_history=False) if is_optional and request.only_deletes:
+            raise invalid_parameter("idempotency", keys.DELETE_WITHOUT_KEY)
         case failure:
             verb = outcome_verb(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
             advice = keys.RETRY_WITH_SAME_KEY if idempotency_key else READ_BEFORE_RETRY

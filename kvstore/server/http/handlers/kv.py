@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from kvstore.api.error_mapping import expires_in_s
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.paths import VALUE_LENGTH
+from kvstore.api.request_ids import LOGGED
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.requests import (
@@ -22,6 +24,7 @@ from kvstore.cluster.model.requests import (
     FencedReadOutcome,
     FencingToken,
     NodeOverloaded,
+    NoDiskSpace,
     ReadOk,
     ReadRequest,
     VersionMissing,
@@ -254,6 +257,8 @@ class KeyHandlers:
         level = write.level
         view = self._view
         if not isinstance(outcome, WriteOk):
+            if isinstance(outcome, NoDiskSpace) and not outcome.is_for_history and _may_drop_key(context, write):
+                raise invalid_parameter("idempotency", keys.DELETE_WITHOUT_KEY)
             problem = key_problem(view, write, outcome)
             context.idempotency.has_record = write.request_id is not None and isinstance(outcome, Conflict)
             if isinstance(outcome, NodeOverloaded) and not write.condition.kind:
@@ -313,6 +318,11 @@ class KeyHandlers:
             f"{VALUE_LENGTH}: {len(record.value)}\r\nKV-Receipt: {receipt}\r\n"
         )
         return Response(200, headers, record.value)
+
+
+def _may_drop_key(context: RequestContext, write: WriteRequest) -> bool:
+    """Return True for a delete whose idempotency key is optional. Just after a policy change, that key needs space."""
+    return write.value is None and context.params.idempotency in ("auto", LOGGED)
 
 
 def _version_headers(record: Record, now_ms: int) -> str:

@@ -76,7 +76,7 @@ async def delete(context: RequestContext) -> Response:
             raise
         detail = (
             f"Prefix delete interrupted ({problem.code}): {deleted:,} keys were deleted, and others may remain. "
-            "Send the same request again."
+            f"{problem.detail if problem.code == 'disk-full' else 'Send the same request again.'}"
         )
         raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
     return scan.response(deleted=deleted)

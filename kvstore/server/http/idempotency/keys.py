@@ -19,6 +19,7 @@ from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.storage.request_log import RequestId
 
+DELETE_WITHOUT_KEY = "the disk is too full for an idempotency record; retry the delete without an Idempotency-Key"
 RETRY_WITH_SAME_KEY = (
     "The write may have been applied, or may still be. To find out, retry with the same Idempotency-Key."
 )

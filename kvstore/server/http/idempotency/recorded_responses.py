@@ -30,6 +30,7 @@ from kvstore.cluster.model import requests
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
 from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE
 from kvstore.errors import KvstoreError
 from kvstore.server.backend.cluster_view import MemberState
 from kvstore.server.backend.request_backend import await_outcome
@@ -192,6 +193,8 @@ class _IdempotentRun:
                 raise invalid_parameter(
                     "idempotency", "the idempotency record could not be stored; retry without an Idempotency-Key"
                 )
+            if isinstance(claimed, requests.NoDiskSpace):
+                claimed = requests.NoDiskSpace(RECORD_NEEDS_SPACE)
             raise failure_problem(claimed, "changed")
         self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
         return None

@@ -18,6 +18,7 @@ import pytest
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, TimedOut, Unknown
+from kvstore.cluster.monitors.disk import RESERVE_BYTES
 from kvstore.server.http.responses.problems import OPENAPI_JSON
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import wait_until
@@ -158,9 +159,10 @@ async def test_failed_reads_and_writes_give_no_internal_error(
 
 
 @WITH_AND_WITHOUT_HISTORY
-async def test_full_disk_gives_no_internal_error(node: HttpNode, history: bool) -> None:
+@pytest.mark.parametrize("free", [RESERVE_BYTES - 1, pytest.param(0, marks=pytest.mark.extended)])
+async def test_full_disk_gives_no_internal_error(node: HttpNode, history: bool, free: int) -> None:
     await keep_history(node, history)
-    node.engine.directory.bytes_free = 0
+    node.engine.directory.bytes_free = free
     await wait_until(lambda: node.cluster.health.flags)
     assert 507 in await statuses_of_all_routes(node, is_quick)
 
