@@ -52,8 +52,7 @@ def rollback_command(
 
     Old values are written as new versions. With --prefix, the command shows its plan, asks before it writes, and
     retries each request for 60s by default. It skips keys that change after the plan was made (exit code 4), and keys
-    that it cannot restore (exit code 1). It leaves alone the keys of live registrations and Consul sessions, and keys
-    that may have existed before history was turned on.
+    that it cannot restore (exit code 1). It leaves alone the keys of live registrations and Consul sessions.
     """
     if os.environ.get("KVSTORE_FENCE") and not dry_run:
         raise click.UsageError(

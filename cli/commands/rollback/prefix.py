@@ -137,7 +137,6 @@ def _report(plan: Plan, writer: Writer, fields: dict[str, Any], output: str | No
     fields |= {"restored": writer.done["put"], "deleted": writer.done["delete"]}
     fields |= {name: keys if wants_json(output) else len(keys) for name, keys in skipped.items()}
     show_fields(fields | {"is_covered": plan.is_covered}, output)
-    # Scripts rely on exit code 0 for a time before the first policy, so the keys in `before_policy` do not count.
-    if unknown or writer.rejected:
+    if skipped["unknown"] or writer.rejected:
         return ExitCode.UNEXPECTED
     return ExitCode.CONDITION_FAILED if writer.changed else ExitCode.DONE

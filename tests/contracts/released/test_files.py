@@ -57,6 +57,13 @@ def test_file_keeps_its_policies_and_histories(open_sample):
         assert (newest.value, older) == (before[1].value, before)
 
 
+def test_rollback_says_that_deletes_from_a_released_history_are_uncertain(open_sample):
+    [*_, (dry_run, _)] = open_sample("32bb0d1").expected["embedded"]["shown"]
+    result = run_ok("--file", FILE, *dry_run, "-o", "json")
+    assert {step["reason"] for step in result.json()["changes"] if step["action"] == "delete"} == {"older-release"}
+    assert "these deletes are uncertain" in result.err
+
+
 @pytest.mark.parametrize(
     ("commit", "export"), [("4ccdb3c", "export"), ("c600f83", "export.jsonl"), ("c600f83", "export.jsonl.gz")]
 )

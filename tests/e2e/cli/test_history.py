@@ -13,6 +13,7 @@ from tempfile import TemporaryFile
 import pytest
 
 import kvstore
+from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import COMMAND_TIMEOUT_S, Cli, CommandResult, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.forked import ForkedProcess
@@ -156,7 +157,7 @@ def test_prefix_rollback_leaves_alone_a_key_that_may_be_older_than_its_policy(
 
     result = local(*command, "--yes")
 
-    assert (result.code, result.json()["unknown"], result.json()["is_covered"]) == (0, ["c/k"], False)
+    assert (result.code, result.json()["unknown"], result.json()["is_covered"]) == (1, ["c/k"], False)
     assert result.json()["to"] == "2026-05-04T09:25:00.000Z"
     assert "history was not on yet" in result.err
     assert "the plan may be incomplete" in result.err
@@ -269,6 +270,23 @@ def test_prefix_rollback_retries_a_batch_without_writing_twice(cluster3: Cluster
         assert (result.code, result.json()["restored"]) == (0, 5), result.err
         assert values(client, prefix) == old
         assert {len([*client.history(key)]) for key in old} == {3}
+
+
+@pytest.mark.extended
+def test_older_nodes_roll_back_a_prefix_with_its_expiry_but_cannot_list_or_erase_it(tmp_path: Path) -> None:
+    with (
+        MixedCluster(tmp_path, unpack_release("32bb0d1", tmp_path), "kvstore") as cluster,
+        kvstore.connect(cluster.endpoints, timeout=60) as client,
+    ):
+        older = Cli(cluster.endpoints)
+        client.set_policy("c/", keep_versions=5)
+        client.put("c/k", "old", ttl=600)
+        time = checkpoint()
+        client.delete("c/k")
+        for arguments in ((), ("--erase", "--yes")):
+            assert "Unsupported feature" in older("history", "--prefix", "c/", *arguments).err
+        assert older("rollback", "--prefix", "c/", "--to", time, "--yes").code == 0
+        assert 300 < client.get("c/k").expires_in < 660
 
 
 @pytest.mark.extended
