@@ -49,7 +49,7 @@ Writes = dict[bytes, bytes | None]
 
 
 class Author(NamedTuple):
-    """Who makes a change."""
+    """The name of the access token that makes a change, and whether the change belongs to a registered key."""
 
     token: str | None
     is_registration: bool = False
