@@ -35,9 +35,9 @@ def public_methods() -> set[str]:
     }
 
 
-def rules() -> dict[str, tuple[str, ...]]:
-    """Return the methods that each rule says it calls. The tests check that it does."""
-    members = (member for area in AREAS["everything"] for member in inspect.getmembers(area))
+def rules(area: str = "everything") -> dict[str, tuple[str, ...]]:
+    """Return the methods that each rule says it calls. A full run checks that it does."""
+    members = (member for part in AREAS[area] for member in inspect.getmembers(part))
     return {name: rule.methods for name, rule in members if hasattr(rule, "methods")}
 
 

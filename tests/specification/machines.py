@@ -21,12 +21,16 @@ from tests.specification.rules.locks import LockRules
 from tests.specification.rules.tokens import TokenRules
 from tests.specification.rules.watches import WatchRules
 from tests.specification.rules.tools import ToolRules
+from tests.specification.rules.writes import WriteRules
 from tests.specification.stores.targets import TARGETS
 
 AREAS = {
     "history": (HistoryRules, RegistrationRules),
-    "keys": (KeyRules, LockRules, WatchRules),
-    "tools": (HistoryRules, ToolRules, TokenRules),
+    "keys": (KeyRules, WatchRules),
+    "locks": (LockRules,),
+    "tokens": (TokenRules,),
+    "tools": (WriteRules, WatchRules, ToolRules),
+    "backups": (HistoryRules, ToolRules),
     "everything": (HistoryRules, KeyRules, LockRules, WatchRules, TokenRules, RegistrationRules, ToolRules),
 }
 

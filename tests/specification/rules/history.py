@@ -140,7 +140,9 @@ class HistoryRules(WriteRules):
         return plan
 
 
-
-
 def _action_of(each: Any) -> str:
-    return each.reason if (each.action, each.reason) in (("unknown", "owned"), ("delete", "before-policy")) else each.action
+    return (
+        each.reason
+        if (each.action, each.reason) in (("unknown", "owned"), ("delete", "before-policy"))
+        else each.action
+    )
