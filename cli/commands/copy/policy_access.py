@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from kvstore.api.addresses import parse_endpoints
@@ -10,7 +11,7 @@ from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.cli.commands.copy.endpoints import CopyLocation
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
-from kvstore.errors import Unsupported
+from kvstore.errors import NotAllowed, Unsupported
 from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant, PermissionSet
 from kvstore.tools.copy.endpoint import StoreEndpoint
 
@@ -21,6 +22,16 @@ async def require_policy_access(location: CopyLocation, store: StoreEndpoint, wa
     A cluster silently lists only the policies that the token may manage, so a successful listing proves nothing.
     """
     role = location.role
+    try:
+        with suppress(NotAllowed):  # The check below explains which permission is missing.
+            await store.policies()
+    except Unsupported as error:
+        reason = "runs an older release; upgrade all its nodes" if location.kind == "cluster" else "is etcd"
+        raise CommandFailed(
+            f"Unsupported feature: {role} has no policies, because it {reason}. Nothing was copied. "
+            "To copy only the keys, leave out --policies.",
+            exit_code_of(error),
+        ) from None
     if location.kind == "cluster":
         permissions = await _permissions(location, store)
         prefix = store.prefix.encode()
@@ -33,15 +44,6 @@ async def require_policy_access(location: CopyLocation, store: StoreEndpoint, wa
             )
         if not permissions.allows(Permission.ADMIN, b""):
             warn(f"policies of {role} for prefixes beyond its token's `admin` permission are ignored")
-    try:
-        await store.policies()
-    except Unsupported as error:
-        reason = "runs an older release; upgrade all its nodes" if location.kind == "cluster" else "is etcd"
-        raise CommandFailed(
-            f"Unsupported feature: {role} has no policies, because it {reason}. Nothing was copied. "
-            "To copy only the keys, leave out --policies.",
-            exit_code_of(error),
-        ) from None
 
 
 async def _permissions(location: CopyLocation, store: StoreEndpoint) -> PermissionSet:

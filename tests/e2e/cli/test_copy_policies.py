@@ -14,6 +14,7 @@ import pytest
 
 import kvstore
 from kvstore import Policy, Put
+from kvstore.api.paths import UNKNOWN_PATH_DETAIL
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import CallOptions
 from kvstore.cluster.runtime.clock import SystemClock
@@ -21,6 +22,7 @@ from tests.e2e.cli.test_copy import contents, finish, following, write
 from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
+from tests.support.scripted_node import Respond, ScriptedNode, problem, serve_nodes
 
 LARGE = "x" * 2_000
 
@@ -62,9 +64,10 @@ def files(tmp_path: Path) -> tuple[str, str]:
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[str]:
-    with ClusterHarness(tmp_path / "node", 1, replicas=1) as cluster:
-        yield cluster.endpoints[0]
+def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[str]:
+    """Yield the addresses of a cluster with one replica per key. An indirect parameter gives its size."""
+    with ClusterHarness(tmp_path / "node", getattr(request, "param", 1), replicas=1) as cluster:
+        yield ",".join(cluster.endpoints)
 
 
 async def write_a_day_ahead(address: str) -> None:
@@ -76,6 +79,7 @@ async def write_a_day_ahead(address: str) -> None:
     await store.close()
 
 
+@pytest.mark.parametrize("node", [1, pytest.param(5, marks=pytest.mark.extended)], indirect=True)
 def test_history_passes_from_a_file_through_backups_to_a_cluster_and_back(
     cli: Cli, files: tuple[str, str], node: str, tmp_path: Path
 ) -> None:
@@ -96,7 +100,7 @@ def test_history_passes_from_a_file_through_backups_to_a_cluster_and_back(
     assert result.json()["written"] == 2
     for restored in (node, new):
         assert (policies(restored), contents(restored)) == (policies(old), contents(old))
-        for name in ("a/1", "a/2"):
+        for name in ("a/2", "a/1"):
             assert history(restored, name) == history(old, name)
             write(restored, Put(name, "later"))
             newest, *older = history(restored, name)
@@ -234,3 +238,12 @@ def test_etcd_is_rejected_before_anything_is_copied(cli: Cli, files: tuple[str, 
         result = cli("copy", *stores, "--policies", "--delete")
         assert (result.code, "has no policies, because it is etcd" in result.err) == (2, True)
     assert (contents(etcd.address), contents(files[0]).keys()) == ({}, {"key"})
+
+
+async def test_older_node_is_rejected_before_anything_is_copied(cli: Cli, files: tuple[str, str]) -> None:
+    await asyncio.to_thread(write, files[0], Put("key", "1"))
+    older = ScriptedNode(Respond(200, {"keys": []}), problem(404, "not-found", detail=UNKNOWN_PATH_DETAIL))
+    async with serve_nodes(older) as urls:
+        result = await asyncio.to_thread(cli, "copy", files[0], urls[0], "--policies")
+    assert (result.code, "TO has no policies, because it runs an older release" in result.err) == (2, True), result.err
+    assert len(older.requests) == 2
