@@ -171,7 +171,9 @@ class HistoryService:
         for row in found.entries:
             coverage = self._policies.table.coverage_of(row.key)
             is_candidate = row.key not in known and (last is None or row.key <= last)
-            if is_candidate and may_have_changed_unrecorded(row.version, coverage, at_ms, self.now_ms()):
+            if is_candidate and may_have_changed_unrecorded(
+                row.version, coverage, at_ms, self.now_ms(), has_one_clock=False
+            ):
                 # The history of a very long key has another name, and may be in another page.
                 is_short = _cursor_of(History(row.key)) == row.key
                 if is_short or not (await self._keys.read_history(row.key, timeout_s))[1]:

@@ -124,6 +124,8 @@ class Span(Struct, frozen=True, array_like=True):
     tombstone_ms: int
     is_first: bool = False
     """True for the time before the key's first entry."""
+    is_unrecorded: bool = False
+    """True if the entry was made later from the key's value, so that `since_ms` is only the time in its version."""
 
 
 class Page(Struct, frozen=True, array_like=True):
@@ -260,7 +262,7 @@ class History(Struct, frozen=True, array_like=True):
             return History(self.key, since_ms=self.last_ms, has_leftovers=has_leftovers)
         newest = entries[0]
         spans = [
-            span_before(entries[index - 1], entry.time_ms)
+            span_between(entry, entries[index - 1])
             for index, entry in enumerate(entries[kept:], kept)
             if (entry.has_state_of(newest) if entry.is_restorable(now_ms) else newest.size is None)
         ]
@@ -336,6 +338,10 @@ def decode_page(value: bytes) -> tuple[Entry, ...]:
 
 def span_before(entry: Entry, since_ms: int, *, is_first: bool = False) -> Span:
     return Span(since_ms, entry.time_ms, entry.before, entry.tombstone_ms, is_first)
+
+
+def span_between(entry: Entry, following: Entry) -> Span:
+    return replace(span_before(following, entry.time_ms), is_unrecorded=entry.before is Before.UNKNOWN)
 
 
 def count_within_limits(entries: Sequence[Entry], coverage: Coverage, now_ms: int) -> int:

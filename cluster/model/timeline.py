@@ -14,12 +14,23 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model import ownership
 from kvstore.cluster.model.coverage import FOREVER, Coverage
-from kvstore.cluster.model.history import Before, Entry, History, Span, count_within_limits, decode_page, span_before
+from kvstore.cluster.model.history import (
+    Before,
+    Entry,
+    History,
+    Span,
+    count_within_limits,
+    decode_page,
+    span_before,
+    span_between,
+)
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 
 OLDER_TRANSACTION_MS = 60_000
 """The longest time by which a node of release 0.2 can have moved one entry of a transaction away from the others."""
+VERSION_LAG_MS = 60_000
+"""How much older than its write the time in a version can be in a cluster, which reuses a prepared ballot that long."""
 
 Reason = Literal["owned", "before-policy", "older-release"]
 
@@ -79,9 +90,10 @@ class Timeline:
     def step_to(self, at_ms: int, *, has_one_clock: bool) -> RollbackStep | None:
         """Return what restores the key's state at this time, if anything. A "put" must still pass through settled().
 
-        `has_one_clock` is True in a file, where release 0.2 already gave a transaction one time.
+        `has_one_clock` is True in a file, where versions have exact times and release 0.2 did not split transactions.
         """
-        state = self._state_at(at_ms) if has_one_clock or not self._may_split_transaction(at_ms) else None
+        written_ms = _certainly_before_ms(at_ms, self._coverage, has_one_clock=has_one_clock)
+        state = self._state_at(at_ms, written_ms) if has_one_clock or not self._may_split_transaction(at_ms) else None
         current = None if self._current is None else Entry.of(self._current, 0)
         entry = state and state.entry
         if entry and current and entry.has_state_of(current) and (self.is_owned or entry.is_restorable(self._now_ms)):
@@ -111,24 +123,26 @@ class Timeline:
             return None
         return step._replace(entry=entry)
 
-    def _state_at(self, at_ms: int) -> _State | None:
-        """Return the key's state at a time, or None if it is unknown."""
+    def _state_at(self, at_ms: int, written_ms: int) -> _State | None:
+        """Return the key's state at a time, or None if it is unknown. Versions up to `written_ms` existed by then."""
         relation, tombstone_ms = self._last_relation
         following = Entry(0, max(self._now_ms, at_ms), None, before=relation, tombstone_ms=tombstone_ms)
         for entry in self._stored:
             if entry.time_ms <= at_ms:
-                return self._state_in(span_before(following, entry.time_ms), entry, at_ms)
+                return self._state_in(span_between(entry, following), entry, at_ms, written_ms)
             following = entry
         if self._is_whole and (not self.history.since_ms or self.history.since_ms <= at_ms):
-            return self._state_in(span_before(following, self.history.since_ms, is_first=True), None, at_ms)
+            return self._state_in(span_before(following, self.history.since_ms, is_first=True), None, at_ms, written_ms)
         for span in self.history.unchanged:
             if (span.since_ms <= at_ms or not span.since_ms) and at_ms < span.until_ms:
-                return self._state_in(span, None if span.is_first else self._stored[0], at_ms)
+                return self._state_in(span, None if span.is_first else self._stored[0], at_ms, written_ms)
         return None
 
-    def _state_in(self, span: Span, entry: Entry | None, at_ms: int) -> _State | None:
+    def _state_in(self, span: Span, entry: Entry | None, at_ms: int, written_ms: int) -> _State | None:
         coverage = self._coverage
         is_covered_after = coverage.covers(at_ms, span.until_ms)
+        if span.is_unrecorded and span.since_ms > written_ms and not is_covered_after:
+            return None
         if entry is not None:
             is_proven = span.before in (Before.PREVIOUS, Before.OLDER_RELEASE) or (
                 span.before is Before.SAME_VALUE and (is_covered_after or entry.before is Before.OLDER_RELEASE)
@@ -140,7 +154,7 @@ class Timeline:
         if span.before is not Before.ABSENT:
             return None
         is_remembered = entry is not None or at_ms >= coverage.forgotten_ms(span.until_ms)
-        if (is_covered_after and is_remembered) or 0 < span.tombstone_ms <= at_ms:
+        if (is_covered_after and is_remembered) or 0 < span.tombstone_ms <= written_ms:
             return _State(None)
         first_ms = coverage.recorded[0][0] if coverage.recorded else FOREVER
         has_no_trace = entry is None and not span.since_ms and not span.tombstone_ms
@@ -161,6 +175,18 @@ class Timeline:
         )
 
 
-def may_have_changed_unrecorded(version: int, coverage: Coverage, at_ms: int, now_ms: int) -> bool:
+def may_have_changed_unrecorded(
+    version: int, coverage: Coverage, at_ms: int, now_ms: int, *, has_one_clock: bool
+) -> bool:
     """Return True if the plan must report a key as unknown that has this version and no history."""
-    return unix_ms_of(version) > at_ms and coverage.may_miss_changes(at_ms, now_ms)
+    is_newer = unix_ms_of(version) > _certainly_before_ms(at_ms, coverage, has_one_clock=has_one_clock)
+    return is_newer and coverage.may_miss_changes(at_ms, now_ms)
+
+
+def _certainly_before_ms(at_ms: int, coverage: Coverage, *, has_one_clock: bool) -> int:
+    """Return the latest time in a version that shows that an unrecorded write had happened by `at_ms`.
+
+    Before the key's first policy, versions are the only evidence, and count as exact.
+    """
+    is_exact = has_one_clock or not coverage.recorded or at_ms < coverage.recorded[0][0]
+    return at_ms if is_exact else at_ms - VERSION_LAG_MS

@@ -32,6 +32,7 @@ KEYS = [f"{PREFIX}{name}" for name in "abc"]
 PAGE_ENTRIES = 2_000
 STEPS_MAX = 20
 """A call of the history service makes several requests, each with its own timeout. A client waits for this many."""
+FIRST_POLICY_TIMEOUT_S = 10.0
 FINAL_PLANS = 25
 Values = dict[str, str | None]
 
@@ -59,10 +60,10 @@ class HistoryClient(SimulatedClient):
                 await self.change(draw_values(random, KEYS, self._new_value))
 
     async def turn_history_on(self) -> None:
-        """Write a value that is older than the policy, and set the first policy. No fault is active yet."""
+        """Write a value that is older than the policy, and set the first policy, which a slow network can delay."""
         await self.change({KEYS[0]: self._new_value()})
         for _ in range(STEPS_MAX):
-            if await self.set_policy(self.options.keep_versions):
+            if await self.set_policy(self.options.keep_versions, FIRST_POLICY_TIMEOUT_S):
                 return
             await asyncio.sleep(self.options.timeout_s)
         raise Violation("Cannot set the first policy")
@@ -129,9 +130,9 @@ class HistoryClient(SimulatedClient):
             case _:
                 self._finish(call, Outcome.FAIL, error=type(outcome).__name__)
 
-    async def set_policy(self, keep_versions: int) -> bool:
+    async def set_policy(self, keep_versions: int, timeout_s: float = 0.0) -> bool:
         """Set the policy, or remove it if `keep_versions` is 0. Return True if all members have confirmed that."""
-        timeout_s = self.options.timeout_s
+        timeout_s = timeout_s or self.options.timeout_s
 
         async def change(node: ClusterNode) -> dict[str, Any] | None:
             await node.policies.change(PREFIX.encode(), Policy(keep_versions) if keep_versions else None, timeout_s)
@@ -171,10 +172,13 @@ class HistoryClient(SimulatedClient):
         async def plan(node: ClusterNode) -> dict[str, Any]:
             # Reading the keys first would wait for the running changes, which the plan must cope with by itself.
             before = await read_keys(node) if reads_first else {}
+            table = node.policies.table
             if (page := await node.history.plan_rollback(PREFIX.encode(), at_ms, b"", timeout_s)) is None:
                 return {"value": {}}
             assert page[1] is None
             steps = [(step.key.decode(), step.action, step.entry and text_of(step.entry.value)) for step in page[0]]
+            if node.policies.table is not table or not table.has_history_under(PREFIX.encode()):
+                before = {}  # While history is off, a plan may leave out keys that have changed.
             after = before if is_idle or not before else await read_keys(node)
             return planned_state(steps, before, after, is_idle=is_idle)
 

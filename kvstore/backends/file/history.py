@@ -177,7 +177,9 @@ class FileHistory:
                 if last is not None and key > last.encode():
                     break
                 version = header.version if (header := file.header(key)) else 0
-                is_candidate = may_have_changed_unrecorded(version, table.coverage_of(key), at_ms, self._now_ms())
+                is_candidate = may_have_changed_unrecorded(
+                    version, table.coverage_of(key), at_ms, self._now_ms(), has_one_clock=True
+                )
                 if is_candidate and file.register(history_key(key)).value is None:
                     keys.append(key)
                 if count == LIST_LIMIT_MAX:

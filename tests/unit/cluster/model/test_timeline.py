@@ -1,10 +1,11 @@
-"""Plans over the histories that release 0.2 stored, which no running store writes any more."""
+"""Plans over the histories that release 0.2 stored, and over writes that no history has recorded."""
 
 from __future__ import annotations
 
 from kvstore.cluster.model.history import Entry, History
 from kvstore.cluster.model.policies import Policy, PolicyTable
-from kvstore.cluster.model.timeline import Timeline
+from kvstore.cluster.model.timeline import VERSION_LAG_MS, Timeline, may_have_changed_unrecorded
+from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
 from kvstore.storage.ballot import ballot_of
 from kvstore.storage.record import Record
 
@@ -35,3 +36,16 @@ def test_key_is_unknown_before_an_entry_whose_time_may_have_been_raised() -> Non
     assert plan([10, 100, 100], 100) is None
     assert plan([10, 100, 100], 30) == plan([10, 100, 101], 99) == ("put", b"0", None)
     assert plan([10, 100, 100], 99, has_one_clock=True) == ("put", b"0", None)
+
+
+def test_old_version_does_not_date_a_write_that_was_made_while_history_was_off() -> None:
+    """The write had a ballot that was prepared before the plan's time, although it ran after that time."""
+    table = PolicyTable().with_policy(b"", Policy(20), POLICY_MS).with_policy(b"", None, POLICY_MS + 3_000)
+    coverage = table.with_policy(b"", Policy(20), POLICY_MS + 4_000).coverage_of(b"key")
+    version, at_ms, now_ms = ballot_of(POLICY_MS + 1_000, 0, 0), POLICY_MS + 2_000, POLICY_MS + 9_000
+    timeline = Timeline(History(b"key"), [], Record(version, version, False, b"value"), coverage, now_ms)
+    assert timeline.step_to(at_ms, has_one_clock=False).action == "unknown"
+    assert may_have_changed_unrecorded(version, coverage, at_ms, now_ms, has_one_clock=False)
+    assert timeline.step_to(at_ms, has_one_clock=True) is None
+    assert timeline.step_to(POLICY_MS + 4_000, has_one_clock=False) is None
+    assert VERSION_LAG_MS >= PREPARED_MS_MAX
