@@ -230,7 +230,9 @@ class NodeComponents(ABC):
         self.locks = ClusterLocks(self.services, self.primary, read=coordinator.read, page=self.page)
 
     def _build_routing(self) -> None:
-        self.policies = Policies(self.services, self.coordinator.read, self.locks.registers.of(POLICIES_KEY))
+        # History dates an unrecorded write by its version, which must therefore not be older than the last policy.
+        register = self.locks.registers.of(POLICIES_KEY)
+        self.policies = Policies(self.services, self.coordinator.read, register, on_change=self.prepared.clear)
         self.history = HistoryService(self.services, self.policies, self.coordinator, self.page)
         router = RequestRouter(
             self.services, self.coordinator, self.transactions, self.policies, self._clock_offset_max_s

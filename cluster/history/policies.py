@@ -8,7 +8,7 @@ before its first write.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from kvstore.cluster.coordination.reading.listing import ReadFunction
 from kvstore.cluster.coordination.services import NodeServices
@@ -58,7 +58,10 @@ class CleanupRequests:
 
 
 class Policies:
-    def __init__(self, services: NodeServices, read: ReadFunction, register: Register) -> None:
+    def __init__(
+        self, services: NodeServices, read: ReadFunction, register: Register, on_change: Callable[[], None]
+    ) -> None:
+        self._on_change = on_change
         self._services = services
         self._read = read
         self._register = register
@@ -90,6 +93,8 @@ class Policies:
                 self._saved = value
                 self.table = PolicyTable.decode(value)
                 self._services.commits.set_metadata(SAVED_POLICIES, value)
+                if value:
+                    self._on_change()
         self._update_prefixes()
         return True
 
