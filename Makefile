@@ -189,17 +189,23 @@ loadtest: $(VENV)/.develops
 convergence: $(VENV)/.develops
 	$(BIN)/python -m tests.e2e.cluster.convergence
 
-# Runs the long fault-injection tests. They take about 100 minutes on two cores, and start with random schedules of the
+# Compares each kind of store with the reference model, in about half an hour. EXAMPLES scales that part. Then it runs
+# the long fault-injection tests. They take about 100 minutes on two cores, and start with random schedules of the
 # protocol's pure parts and crashes at each step of a membership change. Then, within MINUTES, they run simulator seeds,
 # check that the simulator detects deliberate bugs, and run every workload under every fault on real processes. A table
 # of results is printed at the end. For a short run:
-# make campaign SEEDS=40 FAULTS=kill SECONDS=5
+# make campaign SEEDS=40 FAULTS=kill SECONDS=5 EXAMPLES=100
 SEEDS ?= 10000
 JOBS ?= 2
 FAULTS ?= all
 SECONDS ?= 20
 MINUTES ?= 240
+EXAMPLES ?= 2000
 campaign: $(VENV)/.develops
+	@$(BIN)/python -m tests.specification file --examples $(EXAMPLES)
+	@$(BIN)/python -m tests.specification cluster --examples $$(( $(EXAMPLES) / 5 ))
+	@$(BIN)/python -m tests.specification nodes --area everything --examples $$(( $(EXAMPLES) / 100 + 2 )) --no-shrink
+	@$(BIN)/python -m tests.specification etcd --area everything --examples $$(( $(EXAMPLES) / 200 + 2 )) --no-shrink
 	@$(BIN)/python -m tests.simulation.protocol.campaign $$(( $(SEEDS) / 20 ))
 	@$(BIN)/python -m tests.simulation.crashes --jobs $(JOBS)
 	@$(BIN)/python -m tests.e2e.verify.whole_campaign --seeds $(SEEDS) --jobs $(JOBS) --faults $(FAULTS) \

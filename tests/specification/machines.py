@@ -15,12 +15,12 @@ from hypothesis.stateful import run_state_machine_as_test
 from tests.specification.comparison import Mismatch
 from tests.specification.machine import Machine, Step
 from tests.specification.rules.history import HistoryRules
-from tests.specification.rules.registrations import RegistrationRules
 from tests.specification.rules.keys import KeyRules
 from tests.specification.rules.locks import LockRules
+from tests.specification.rules.registrations import RegistrationRules
 from tests.specification.rules.tokens import TokenRules
-from tests.specification.rules.watches import WatchRules
 from tests.specification.rules.tools import ToolRules
+from tests.specification.rules.watches import WatchRules
 from tests.specification.rules.writes import WriteRules
 from tests.specification.stores.targets import TARGETS
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Any, NamedTuple
 
 from tests.specification.model.keys import Keys, Operation
 from tests.specification.model.state import Change, Policy, Refused, Version
 
 KEEP_VERSIONS_MAX = 1_000
+VERSION_LAG_S = 60
 SAME_EXPIRY_S = 1.0
 """Expiry times that are at most this far apart count as equal."""
 
@@ -75,9 +76,13 @@ class History(Keys):
         recorded, current = self.histories[key].recorded, self.current(key)
         if not recorded and not self.state.history_policy(key):
             return []
-        if current is None or (recorded and _is_same(recorded[0], current, SAME_EXPIRY_S)):
+        if current is None or self.has_entry(current):
             return recorded
         return [replace(current, token=None, owner=None, is_recorded=False), *recorded]
+
+    def has_entry(self, current: Change) -> bool:
+        recorded = self.histories[current.version.key].recorded
+        return bool(recorded) and _is_same(recorded[0], current, SAME_EXPIRY_S)
 
     def trim(self) -> None:
         """Remove the entries that exceed a limit of the policy in force. They never return."""
@@ -179,6 +184,19 @@ class History(Keys):
         if current and not any(covered[: to.index + 1]) and any(covered):
             allowed.add("before-policy")
         return allowed
+
+    def may_be_misdated(self, key: str, to: Moment) -> bool:
+        """Return True if a cluster can take a change after `to` for one before it, so that a plan promises nothing.
+
+        Before a key's first policy, only its version dates a change, and that can be as old as the key's previous use.
+        """
+        early = [*takewhile(lambda state: not state.history_policy(key), self.states)]
+        changes = {state.values[key] for state in early[to.index :] if key in state.values}
+        return len(early) < len(self.states) and any(
+            to.index < change.commit.index and change.commit.time < to.time + VERSION_LAG_S
+            for change in changes
+            if key in self.states[to.index].values
+        )
 
     def apply_step(self, key: str, action: str, to: Moment) -> None:
         """Apply a "put" or "delete" step of a plan."""

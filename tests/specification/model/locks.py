@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.specification.model.history import SAME_EXPIRY_S, History
 from tests.specification.model.keys import Operation
-from tests.specification.model.state import Refused, Registration
+from tests.specification.model.state import Commit, Refused, Registration
 
 
 @dataclass
@@ -129,4 +129,9 @@ class Model(History):
             lock.holders.clear()
         self.advance(now)
         renewed = {key: replace(self.current(key), version=self.new_version(key)) for key in self.live_keys()}
+        commit = Commit(len(self.states), now)
+        for key, change in renewed.items():
+            if not self.has_entry(change):  # Only its version dates such a value, so it counts as written now.
+                renewed[key] = replace(change, commit=commit, owner=None, is_recorded=False)
+                self.histories[key].lost_before = commit.index
         self.add_state(values=self.state.values | renewed)

@@ -114,9 +114,11 @@ class HistoryRules(WriteRules):
         self.checked_plan(prefix, to, "repeated plan")
 
     def checked_plan(self, prefix: str, to: Moment, what: str = "plan") -> dict[str, str] | None:
-        """Return the action of each key in the store's plan, or None if the store has no history to make one from."""
-        steps = self.call(self.client.plan_rollback, prefix, as_datetime(to))
+        """Return the action of each key in the store's plan, or None if there is no plan that can be checked."""
         covered = [key for key in KEYS if key.startswith(prefix)]
+        if self.store.is_cluster and any(self.model.may_be_misdated(key, to) for key in covered):
+            return None
+        steps = self.call(self.client.plan_rollback, prefix, as_datetime(to))
         if self._has_no_history(prefix, what, steps):
             return None
         require(isinstance(steps, list), f"{what} raised {type(steps).__name__}", steps)

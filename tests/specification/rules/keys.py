@@ -70,7 +70,7 @@ class KeyRules(WriteRules):
         current, options = self.model.current(key), self.level_options(level, "r")
         for caller in self.callers():
             self.check(lambda: current is not None, caller.exists, key, **options)
-            if current is None or current.value.isdigit() and not current.value.startswith(b"0"):
+            if current is None or (current.value.isdigit() and not current.value.startswith(b"0")):
                 self.check(lambda: current and json.loads(current.value), caller.get_json, key, **options)
         if current:
             described = self.model.described(current)

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from hypothesis import strategies as st
 
-from tests.specification.machine import Machine, picks, prefixes, step
+from tests.specification.machine import Machine, prefixes, step
 from tests.specification.model.history import Moment
 from tests.specification.model.locks import Model
-from tests.specification.model.state import Change, Refused
+from tests.specification.model.state import Change
 from tests.specification.stores.targets import File, Target, VirtualCluster
 
 
@@ -29,14 +29,24 @@ class ToolRules(Machine):
         self.store.restart()
         self.use(self.store)
 
-    @step(prefix=prefixes)
-    def copy(self, prefix: str) -> None:
-        """A copy has the values, content types and expiry times, but neither policies nor history."""
+    @step(prefix=prefixes, with_policies=st.booleans())
+    def copy(self, prefix: str, with_policies: bool) -> None:
+        """A copy has the values, content types and expiry times, the policies only on request, and no history."""
         target, expected = File(self.environment), Model(self.model.now)
         expected.batch([self.model.rewriting(change) for change in self.model.exported(prefix).values()])
-        self.command("copy", self.store.address, target.address, "--prefix", prefix, address=False)
+        options = ["--prefix", prefix]
+        if with_policies and self.store.has_history and not prefix and not self._has_oversized_value():
+            options = ["--policies"]
+            expected = Model(self.model.now)
+            for name, policy in self.model.state.policies.items():
+                expected.set_policy(name, policy)
+            expected.batch([self.model.rewriting(change) for change in self.model.exported("").values()])
+        self.command("copy", self.store.address, target.address, *options, address=False)
         with self._visiting(target, expected, []):
             self.check(self.model.policies, self.client.policies)
+
+    def _has_oversized_value(self) -> bool:
+        return any(len(each.value) > self.model.state.size_limit(key) for key, each in self.model.exported("").items())
 
     @step(prefix=prefixes, is_snapshot=st.booleans())
     def export_keys(self, prefix: str, is_snapshot: bool) -> None:
