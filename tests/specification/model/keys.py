@@ -212,7 +212,8 @@ class Keys(Timeline):
     ) -> list[dict[str, Any]]:
         entries = {}
         for key in self.live_keys(prefix):
-            if (start and key < start) or (end and key >= end):
+            is_passed = after and (key >= after if reverse else key <= after)
+            if is_passed or (start and key < start) or (end and key >= end):
                 continue
             if delimiter and delimiter in (rest := key.removeprefix(prefix)):
                 common = prefix + rest.partition(delimiter)[0] + delimiter

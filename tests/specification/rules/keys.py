@@ -15,7 +15,7 @@ from tests.specification.model.state import Refused
 from tests.specification.rules.operations import arguments, drawn, for_client, levels, ttls
 from tests.specification.rules.writes import WriteRules
 
-bounds = st.sampled_from([None, None, *KEYS])
+bounds = st.sampled_from([None, None, "a/", *KEYS])
 listing_options = st.fixed_dictionaries(
     {
         "values": st.booleans(),

@@ -99,9 +99,9 @@ def _references_to_monotonic() -> list[tuple[Any, str]]:
 
 def _constructors(module: Any) -> Iterator[FunctionType]:
     for value in vars(module).values():
-        if isinstance(value, type) and value.__module__ == module.__name__:
-            if isinstance(constructor := vars(value).get("__init__"), FunctionType):
-                yield constructor
+        is_own_class = isinstance(value, type) and value.__module__ == module.__name__
+        if is_own_class and isinstance(constructor := vars(value).get("__init__"), FunctionType):
+            yield constructor
 
 
 def _is_monotonic(value: object) -> bool:
