@@ -20,7 +20,7 @@ from tests.specification.model.locks import Model
 from tests.specification.model.state import Change, Policy, Refused
 from tests.specification.stores.targets import Target
 
-KEYS = ("a/1", "a/b/2", "c")
+KEYS = ("a/1", "a/b/2", "ç é")
 PREFIXES = ("", "a/", "a/b/")
 """There are few keys, and the prefixes are nested, so that features collide."""
 

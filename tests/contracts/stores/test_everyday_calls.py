@@ -156,6 +156,7 @@ def test_put_many_says_whether_it_wrote_anything(db: Client, key: str) -> None:
     assert isinstance(partial.value.__cause__, kvstore.TooLarge)
 
 
+@pytest.mark.quick_on("etcd")
 def test_get_and_touch_returns_the_value_with_its_new_expiry_and_version(db: Client, key: str) -> None:
     assert db.get_and_touch(key, 60) is None
     assert not db.exists(key)

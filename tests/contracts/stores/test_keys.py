@@ -19,6 +19,7 @@ async def db(client: AsyncClient) -> AsyncClient:
     return client
 
 
+@pytest.mark.quick_on("etcd")
 async def test_conditional_write_succeeds_only_if_its_condition_holds(db: AsyncClient) -> None:
     first = await db.put("a", "1", create=True)
     with pytest.raises(kvstore.Exists) as exists:

@@ -11,6 +11,7 @@ from kvstore import AsyncClient, Client
 from tests.support.client_helpers import wait_for_waiters
 
 
+@pytest.mark.quick_on("etcd")
 def test_fenced_read_keeps_the_version_and_its_fence_survives_a_delete(db: Client, key: str) -> None:
     with db.lock(key) as lock:
         earlier = lock.fenced
@@ -51,6 +52,7 @@ def test_semaphore_admits_as_many_holders_as_it_has_permits(db: Client, key: str
                 db.lock(key, permits=2, wait=0).acquire()
 
 
+@pytest.mark.quick_on("etcd")
 async def test_next_candidate_is_elected_when_the_lease_of_a_dead_leader_expires(
     client: AsyncClient, key: str, short_ttl: float
 ) -> None:

@@ -43,6 +43,7 @@ def test_append_getset_and_exists(db: Client, key: str) -> None:
         db.append(key, "late", if_match=None)
 
 
+@pytest.mark.quick_on("etcd")
 def test_ttl_is_set_kept_and_removed(db: Client, key: str, short_ttl: float) -> None:
     assert db.touch(key, 10) is False
     db.incr(key, ttl=1_000)
@@ -56,6 +57,7 @@ def test_ttl_is_set_kept_and_removed(db: Client, key: str, short_ttl: float) -> 
     assert db.incr(key) == 1
 
 
+@pytest.mark.quick_on("etcd")
 def test_get_honors_at_least_and_newer_than(db: Client, key: str) -> None:
     first = db.put(key, "1")
     second = db.put(key, "2", consistency="weak")
@@ -80,6 +82,7 @@ def test_count_and_delete_prefix_report_progress_and_the_delete_is_replayed(
     assert db.count(key) == 2
 
 
+@pytest.mark.quick_on("etcd")
 def test_each_operation_of_a_transaction_sees_the_earlier_ones(db: Client, key: str) -> None:
     other = db.put(key + "other", "x")
     compare = [Compare(key, exists=False), Compare(key, None), Compare(other.key, other), Compare(other.key, value="x")]
@@ -110,6 +113,7 @@ def test_failed_transaction_changes_nothing(
     assert not db.exists(key)
 
 
+@pytest.mark.quick_on("etcd")
 def test_fenced_read_in_a_transaction_rejects_writes_of_earlier_holders(db: Client, key: str) -> None:
     with db.lock(key) as lock:
         earlier = lock.fenced
@@ -142,6 +146,7 @@ def test_retry_with_the_same_idempotency_key_is_replayed(db: Client, idempotency
     assert caught.value.code == "idempotency-key-reused"
 
 
+@pytest.mark.quick_on("etcd")
 def test_failed_condition_is_replayed(db: Client, idempotency_key: str, key: str) -> None:
     for _ in range(2):
         with pytest.raises(kvstore.OutOfRange) as caught:
@@ -150,6 +155,7 @@ def test_failed_condition_is_replayed(db: Client, idempotency_key: str, key: str
         db.put(key, "5")
 
 
+@pytest.mark.quick_on("etcd")
 def test_session_resumes_from_its_header(db: Client, key: str) -> None:
     session = db.session(consistency="weak")
     assert session.txn([Incr(key)]) == [1]

@@ -45,6 +45,7 @@ def test_key_is_renewed_restored_and_deleted_at_the_end(db: Client, key: str) ->
 
 
 @pytest.mark.usefixtures("frequent_renewals")
+@pytest.mark.quick_on("etcd")
 def test_key_of_a_successor_is_neither_overwritten_nor_deleted(db: Client, key: str) -> None:
     with db.register(key, "old", ttl=600) as old:
         successor = db.put(key, "new")

@@ -13,6 +13,7 @@ def test_retry_at_another_consistency_level_is_replayed(db, key, idempotency_key
     assert db.put(key, "v", consistency="strong", idempotency_key=idempotency_key).version == first.version
 
 
+@pytest.mark.quick_on("etcd")
 def test_single_write_is_replayed_when_retried_as_a_transaction(db, key, idempotency_key):
     assert db.incr(key, idempotency_key=idempotency_key) == 1
     assert db.txn([Incr(key)], idempotency_key=idempotency_key) == [1]

@@ -67,22 +67,6 @@ def test_connecting_to_the_peer_port_fails_at_once_and_names_the_http_address(cl
         client.put("k", "v")
 
 
-def test_create_and_if_match_conditions_are_enforced(client: kvstore.Client) -> None:
-    first = client.put("conditions", "1", create=True)
-    with pytest.raises(kvstore.Exists) as exists:
-        client.put("conditions", "2", create=True)
-    assert exists.value.version == first.version
-    second = client.put("conditions", "2", if_match=first)
-    with pytest.raises(kvstore.VersionMismatch) as mismatch:
-        client.delete("conditions", if_match=first)
-    assert mismatch.value.version == second.version
-    with pytest.raises(kvstore.NeedsStrong):
-        client.put("conditions", "3", if_match="*", consistency="weak")
-    client.delete("conditions", if_match=second)
-    with pytest.raises(kvstore.VersionMismatch):
-        client.put("conditions", "3", if_match="*")
-
-
 @pytest.mark.extended
 def test_concurrent_conditional_increments_lose_no_update(client: kvstore.Client) -> None:
     def count(_: int) -> None:
@@ -100,52 +84,6 @@ def test_concurrent_conditional_increments_lose_no_update(client: kvstore.Client
     found = client.get("counter")
     assert found is not None
     assert found.text == "80"
-
-
-def test_delete_if_absent_succeeds_only_while_the_key_is_absent(client: kvstore.Client) -> None:
-    client.delete("still", if_match=client.get("still"))
-    client.put("still", "theirs")
-    with pytest.raises(kvstore.VersionMismatch):
-        client.delete("still", if_match=None)
-    kept, gone = client.batch([kvstore.Delete("still", if_match=None), kvstore.Delete("never", if_match=None)])
-    assert isinstance(kept, kvstore.VersionMismatch)
-    assert isinstance(gone, kvstore.Written)
-
-
-def test_compare_and_set_by_value(client: kvstore.Client) -> None:
-    client.compare_and_set("cas", None, "a")
-    with pytest.raises(kvstore.Exists):
-        client.compare_and_set("cas", None, "b")
-    client.compare_and_set("cas", "a", "b")
-    with pytest.raises(kvstore.VersionMismatch):
-        client.compare_and_set("cas", b"a", "c")
-    client.compare_and_set("cas", "b", None)
-    assert client.get("cas") is None
-
-
-def test_batch_and_listing_handle_many_keys_and_mixed_results(client: kvstore.Client) -> None:
-    keys = [f"many/{number:04}" for number in range(1_050)]
-    for start in (0, 1_000):
-        results = client.batch([kvstore.Put(key, key) for key in keys[start : start + 1_000]])
-        assert all(isinstance(result, kvstore.Written) for result in results)
-    assert [entry.key for entry in client.list("many/")] == keys
-    assert [entry.text for entry in client.list("many/", values=True, limit=120, after="many/0009")] == keys[10:130]
-    exists, none, value, gone = client.batch(
-        [
-            kvstore.Put("many/0000", "x", create=True),
-            kvstore.Get("many/none"),
-            kvstore.Get("many/0001"),
-            kvstore.Delete("many/0002"),
-        ]
-    )
-    assert isinstance(exists, kvstore.Exists)
-    assert none is None
-    assert isinstance(value, kvstore.Value)
-    assert value.text == "many/0001"
-    assert isinstance(gone, kvstore.Written)
-    with pytest.raises(kvstore.TooLarge) as large:
-        client.batch([kvstore.Get("k")] * 1_001)
-    assert large.value.limit == 1_000
 
 
 def test_invalid_requests_are_rejected(client: kvstore.Client) -> None:
@@ -432,19 +370,6 @@ async def test_many_lock_waiters_do_not_block_other_requests(cluster3: ClusterHa
             await asyncio.gather(*waiting, return_exceptions=True)
         async with client.lock("crowded", ttl=30, wait=30):
             pass
-
-
-def test_semaphore_admits_as_many_holders_as_it_has_permits(client: kvstore.Client) -> None:
-    first, second, third = (client.lock("two at once", permits=2, wait=0, owner=owner) for owner in "abc")
-    with first, second:
-        with pytest.raises(kvstore.LockHeld):
-            third.acquire()
-        info = client.lock_info("two at once")
-        assert info is not None
-        assert (info.permits, [holder.owner for holder in info.holders]) == (2, ["a", "b"])
-        assert [info.name for info in client.locks("two at")] == ["two at once"]
-    assert client.lock_info("two at once") is None
-    assert client.locks("two at") == []
 
 
 def test_concurrent_voters_agree_on_one_winner(cluster3: ClusterHarness, client: kvstore.Client) -> None:
