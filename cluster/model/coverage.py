@@ -53,6 +53,11 @@ class Coverage(Struct, frozen=True):
         """The current limit on the number of entries, or 0 if history is off."""
         return self.limits[-1].keep_versions if self.limits and self.limits[-1].until_ms == FOREVER else 0
 
+    @property
+    def changed_ms(self) -> int:
+        """The time from which the current limits apply. An entry with an earlier time would fall under the old ones."""
+        return self.limits[-1].since_ms if self.limits else -FOREVER
+
     def covers(self, first_ms: int, last_ms: int) -> bool:
         """Return True if every change between these times, both included, was recorded."""
         return any(since_ms <= first_ms and last_ms < until_ms for since_ms, until_ms in self.recorded)

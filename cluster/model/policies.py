@@ -103,7 +103,8 @@ class PolicyTable(Struct, frozen=True):
         ended = self.ended
         if (old.keep_versions, old.keep_for_ms) != (new.keep_versions, new.keep_for_ms):
             began_ms = since_ms.pop(prefix, now_ms)
-            at_ms = max(now_ms, began_ms)
+            # The clock of the node that made the previous change may have been ahead.
+            at_ms = max([now_ms, began_ms, *(period.until_ms for period in ended if period.prefix == prefix)])
             if old.keep_versions:
                 period = Period(prefix, began_ms, at_ms, old.keep_versions, old.keep_for_ms, not new.keep_versions)
                 ended = (*ended, period)[-ENDED_PERIODS_MAX:]

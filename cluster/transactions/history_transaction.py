@@ -72,7 +72,8 @@ class HistoryTransaction(Transaction):
 
     def _finish(self) -> Writes:
         recording = self._recording
-        time_ms = max([recording.now_ms(), *(change.history.last_ms for change in self._prepared)])
+        policy_times = [coverage.changed_ms for coverage in recording.coverage.values()]
+        time_ms = max([recording.now_ms(), *policy_times, *(change.history.last_ms for change in self._prepared)])
         writes: Writes = {}
         for change in self._prepared:
             history = change.history

@@ -25,6 +25,7 @@ from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
+from kvstore.cluster.model.coverage import Coverage
 from kvstore.cluster.model.history import History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent
 from kvstore.cluster.protocol.acceptor import Acceptor
@@ -659,6 +660,20 @@ MUTANTS = (
         "A rollback restores a change without an earlier one.",
         lambda: [patch.object(History, "last_ms", 0)],
         replace(HISTORY, skew_s=0.5),
+    ),
+    Mutant(
+        "history-time-before-its-policy",
+        "The time of an entry is not below that of the last policy change.",
+        "A node whose clock is behind writes entries that an earlier, lower limit removes.",
+        lambda: [patch.object(Coverage, "changed_ms", 0)],
+        replace(HISTORY, skew_s=1.0, policy_changes=0.05),
+    ),
+    Mutant(
+        "history-trusts-old-versions",
+        "The time in a version does not prove when an unrecorded write happened.",
+        "A rollback keeps half of a transaction that ran while history was off.",
+        lambda: [patch("kvstore.cluster.model.timeline.VERSION_LAG_MS", 0)],
+        replace(HISTORY, think_s=0.4, policy_changes=0.2),
     ),
     Mutant(
         "history-written-for-one-key",

@@ -45,7 +45,8 @@ class HistoryClient(SimulatedClient):
             if random.random() < options.erasures:
                 await self.erase(random.choice(KEYS[:2]))  # The last key always has its complete history.
             elif random.random() < options.policy_changes:
-                if random.random() < 0.3:
+                # If clocks differ, a plan cannot tell exactly when history was off.
+                if options.has_exact_clocks and random.random() < 0.3:
                     await self.set_policy(0)
                     await self.change(draw_values(random, KEYS, self._new_value))
                 await self.set_policy(random.choice((2, 5, 30, options.keep_versions)))

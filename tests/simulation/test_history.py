@@ -10,9 +10,9 @@ from tests.simulation.faults import BY_NAME, HISTORY, catch
 from tests.simulation.runner import run_seed
 from tests.support.tiers import quick_first
 
-FAULTY = replace(HISTORY, duration_s=6.0, kills_rate=0.4, down_s=0.3, loss=0.01, skew_s=0.3, timeout_s=1.0)
+FAULTY = replace(HISTORY, duration_s=6.0, kills_rate=0.4, down_s=0.3, loss=0.01, timeout_s=1.0)
 OPTIONS = {
-    "long histories": replace(HISTORY, keep_versions=30, request_ids=0.5),
+    "long histories": replace(HISTORY, keep_versions=30, request_ids=0.5, skew_s=0.3),
     "erasures and policy changes": replace(FAULTY, keep_versions=5, erasures=0.05, policy_changes=0.05),
 }
 

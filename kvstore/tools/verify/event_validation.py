@@ -53,7 +53,8 @@ def _is_entry(entry: Any) -> bool:
     match entry:
         case [int() | str(), int(), str() | None]:
             return True
-    return False
+        case _:
+            return False
 
 
 _ANY: Final = _Rule(lambda value: True, "a value")

@@ -164,13 +164,13 @@ def _unpadded(value: bytes | None) -> str | None:
 async def _change(client: AsyncClient, values: Mapping[str, str | None]) -> dict[str, Any]:
     writes = [Delete(key) if (data := padded(value)) is None else Put(key, data) for key, value in values.items()]
     match writes:
-        case [Put(key, data)]:
-            results = [await client.put(key, data, consistency="strong")]
+        case [Put(key, written)]:
+            results = [await client.put(key, written, consistency="strong")]
         case [Delete(key)]:
             results = [await client.delete(key, consistency="strong")]
         case _:
             results = await client.txn(writes)
-    return {"value": {key: written.version for key, written in zip(values, results, strict=True)}}
+    return {"value": {key: result.version for key, result in zip(values, results, strict=True)}}
 
 
 async def _plan(worker: WorkloadClient, folder: str, at_ms: int, *, is_idle: bool) -> Completion[Any]:

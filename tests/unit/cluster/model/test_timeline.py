@@ -49,3 +49,9 @@ def test_old_version_does_not_date_a_write_that_was_made_while_history_was_off()
     assert timeline.step_to(at_ms, has_one_clock=True) is None
     assert timeline.step_to(POLICY_MS + 4_000, has_one_clock=False) is None
     assert VERSION_LAG_MS >= PREPARED_MS_MAX
+
+
+def test_time_without_history_is_remembered_although_the_next_policy_has_an_earlier_clock() -> None:
+    table = PolicyTable().with_policy(b"", Policy(20), POLICY_MS).with_policy(b"", None, POLICY_MS + 3_000)
+    coverage = table.with_policy(b"", Policy(20), POLICY_MS + 2_000).coverage_of(b"key")
+    assert not coverage.covers(POLICY_MS, POLICY_MS + 4_000)
