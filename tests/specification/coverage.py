@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 
 import kvstore
-from tests.specification.machines import AREAS
+from tests.specification.machines import AREAS, rules_of
 
 CLASSES = ("Client", "Session", "Lock", "Election", "Registration", "Watch")
 """The rules call the asynchronous form of each class, which the synchronous form wraps."""
@@ -37,8 +37,7 @@ def public_methods() -> set[str]:
 
 def rules(area: str = "everything") -> dict[str, tuple[str, ...]]:
     """Return the methods that each rule says it calls. A full run checks that it does."""
-    members = (member for part in AREAS[area] for member in inspect.getmembers(part))
-    return {name: rule.methods for name, rule in members if hasattr(rule, "methods")}
+    return {name: rule.methods for part in AREAS[area] for name, rule in rules_of(part).items()}
 
 
 def omissions() -> Iterator[str]:

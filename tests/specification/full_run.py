@@ -1,17 +1,17 @@
-"""Runs every area on a store, and then adds examples until each rule and each kind of result has occurred."""
+"""Runs every area on a store, and then adds tours until each rule and each kind of result has occurred."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from tests.specification import coverage
-from tests.specification.machines import AREAS
+from tests.specification.machines import AREAS, swarm, tour
 from tests.specification.survey import Finding, survey
 
 SHARES = {"history": 4, "keys": 2, "locks": 1, "tokens": 1, "tools": 1, "backups": 2, "everything": 2}
 """How the examples are divided among the areas."""
-EXTRA_EXAMPLES = 5
+EXTRA_EXAMPLES = 2
 EXTRA_ROUNDS_MAX = 40
 RESULTS = {
     "history": (
@@ -45,8 +45,8 @@ def full_run(store: str, seed: int, examples: int) -> tuple[list[Finding], Count
     """
     findings, seen = [], Counter[str]()
 
-    def run(area: str, area_seed: int, count: int) -> None:
-        found, counts = survey(area, store, area_seed, count)
+    def run(area: str, area_seed: int, count: int, explore: Callable[..., None] = swarm) -> None:
+        found, counts = survey(area, store, area_seed, count, explore)
         findings.extend(found)
         seen.update(counts)
 
@@ -56,8 +56,9 @@ def full_run(store: str, seed: int, examples: int) -> tuple[list[Finding], Count
     for area in AREAS:
         if area != "tokens" or store in ("cluster", "nodes"):
             run(area, seed, max(2, examples * SHARES[area] // sum(SHARES.values())))
+    run("everything", seed, max(2, examples // 20), tour)
     for round_number in range(1, EXTRA_ROUNDS_MAX + 1):
         if findings or not missing():
             break
-        run(next(iter(missing().values())), 1_000 * seed + round_number, EXTRA_EXAMPLES)
+        run(next(iter(missing().values())), 1_000 * seed + round_number, EXTRA_EXAMPLES, tour)
     return findings, seen, sorted(missing())

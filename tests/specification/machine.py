@@ -29,6 +29,10 @@ prefixes = st.sampled_from(PREFIXES)
 picks = st.integers(0, 11)
 """Selects one of the things that exist when a step runs. With such plain arguments, steps can be replayed."""
 policies = st.tuples(st.sampled_from([20, 2, 3, 1, None]), st.sampled_from([None, 4.0]), st.sampled_from([None, 2]))
+first_policies = st.lists(st.tuples(prefixes, policies), max_size=2)
+
+REPEATS_MAX = 3
+"""Further repetitions of a step are skipped. The first example of Hypothesis consists of nothing else."""
 
 Step = tuple[str, dict[str, Any]]
 
@@ -48,7 +52,7 @@ def step(*methods: str, when: Callable[[Any], object] = lambda _: True, **strate
             if when(machine):
                 machine.run_step(body, arguments)
 
-        run.methods = methods
+        run.methods, run.strategies = methods, strategies
         return precondition(lambda machine: machine.failure or bool(when(machine)))(rule(**strategies)(run))
 
     return decorate
@@ -87,7 +91,7 @@ class Machine(RuleBasedStateMachine):
     def teardown(self) -> None:
         self.environment.close()
 
-    @initialize(first_policies=st.lists(st.tuples(prefixes, policies), max_size=2))
+    @initialize(first_policies=first_policies)
     def begin(self, first_policies: list[tuple[str, tuple]]) -> None:
         def begin(machine: Machine, first_policies: list[tuple[str, tuple]]) -> None:
             for prefix, settings in first_policies if machine.store.has_history else ():
@@ -102,7 +106,8 @@ class Machine(RuleBasedStateMachine):
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def run_step(self, body: Callable[..., None], arguments: dict[str, Any]) -> None:
-        if self.failure:
+        is_stuck = self.steps[-REPEATS_MAX:] == [(body.__name__, arguments)] * REPEATS_MAX
+        if self.failure or is_stuck:
             return
         self.steps.append((body.__name__, arguments))
         self.seen[f"rule {body.__name__}"] += 1

@@ -6,11 +6,12 @@ A state machine normally stops at its first failure, so that one fault hides the
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from tests.specification.comparison import Mismatch
 from tests.specification.machine import Step
-from tests.specification.machines import explore, machine_class
+from tests.specification.machines import machine_class, swarm
 
 
 @dataclass
@@ -22,7 +23,9 @@ class Finding:
         return "\n".join([str(self.mismatch), *(f"    {step!r}," for step in self.steps)])
 
 
-def survey(area: str, store: str, seed: int, examples: int) -> tuple[list[Finding], Counter[str]]:
+def survey(
+    area: str, store: str, seed: int, examples: int, explore: Callable[..., None] = swarm
+) -> tuple[list[Finding], Counter[str]]:
     """Return the shortest example of each kind of mismatch, and how often each rule and result occurred."""
     findings: dict[str, Finding] = {}
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 
 from hypothesis import strategies as st
 
+from tests.specification.comparison import require
 from tests.specification.machine import Machine, prefixes, step
 from tests.specification.model.history import Moment
 from tests.specification.model.locks import Model
@@ -50,8 +54,16 @@ class ToolRules(Machine):
 
     @step(prefix=prefixes, is_snapshot=st.booleans())
     def export_keys(self, prefix: str, is_snapshot: bool) -> None:
-        self.export = self.environment.new_path(".jsonl"), prefix, self.model.exported(prefix)
-        self.command("export", self.export[0], "--prefix", prefix, *["--snapshot"] * is_snapshot)
+        path, exported = self.environment.new_path(".jsonl"), self.model.exported(prefix)
+        self.command("export", path, "--prefix", prefix, *["--snapshot"] * is_snapshot)
+        records = {prefix + record["key"]: record for record in map(json.loads, path.read_bytes().splitlines())}
+        require(records.keys() == exported.keys(), "an export has wrong keys", records)
+        for key, change in exported.items():
+            if change.expires_at:  # An export rounds expiry times, and the errors of several would add up.
+                expires_at = datetime.fromisoformat(records[key]["expires_at"])
+                self.compare("export.expires_at", change.expires_at, expires_at)
+                exported[key] = replace(change, expires_at=expires_at.timestamp())
+        self.export = path, prefix, exported
 
     @step(when=lambda self: self.export)
     def import_keys(self) -> None:

@@ -7,12 +7,15 @@ from typing import Any
 from hypothesis import strategies as st
 
 from tests.specification.comparison import require
-from tests.specification.machine import Machine, prefixes, step
+from tests.specification.machine import KEYS, prefixes, step
+from tests.specification.model.keys import Operation
+from tests.specification.rules.writes import WriteRules
 
 EVENT_TIMEOUT_S = 10.0
+TTL_S = 2.0
 
 
-class WatchRules(Machine):
+class WatchRules(WriteRules):
     def __init__(self) -> None:
         super().__init__()
         self.watch: Any = None
@@ -43,6 +46,20 @@ class WatchRules(Machine):
 
     @step("Watch.next", when=lambda self: self.watch)
     def read_watch(self) -> None:
+        self._catch_up()
+
+    @step(when=lambda self: self.watch, expires=st.booleans())
+    def watch_a_key_disappear(self, expires: bool) -> None:
+        key = next(key for key in KEYS if key.startswith(self.watched_prefix))
+        self.run_alone(Operation("put", key, b"1", ttl=TTL_S))
+        self.settle()
+        self.audit()
+        self._catch_up()
+        if not expires:
+            self.settle()
+            self.run_alone(Operation("delete", key))
+        self.settle(TTL_S if expires else 0)
+        self.audit()
         self._catch_up()
 
     @step("Watch.close", when=lambda self: self.watch)
