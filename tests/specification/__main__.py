@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import argparse
 import ast
+import gc
 import logging
 import sys
 from pathlib import Path
 
 import structlog
 
+from tests.conftest import GC_ALLOCATIONS
 from tests.specification.full_run import full_run
 from tests.specification.machines import AREAS
 from tests.specification.stores.targets import TARGETS
@@ -25,6 +27,8 @@ def main() -> int:
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--replay", type=Path, metavar="FILE", help="run the printed steps in this file instead")
     options = parser.parse_args()
+    gc.freeze()  # Otherwise the collector scans all imported modules again and again.
+    gc.set_threshold(GC_ALLOCATIONS)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     logging.getLogger("kvstore.client").addHandler(logging.NullHandler())
     if options.replay:

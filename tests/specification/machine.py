@@ -131,7 +131,7 @@ class Machine(RuleBasedStateMachine):
 
     def settle(self, wait_s: float = 0.0) -> None:
         """Let time pass until no expiry or renewal is so close that its order with the next call is uncertain."""
-        margin_s = 2 * self.store.tolerance_s
+        margin_s = self.store.tolerance_s + self.store.pause_s
         self.environment.sleep(wait_s + self.store.pause_s)
         while True:
             self.model.advance(now := self.environment.now())

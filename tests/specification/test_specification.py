@@ -12,7 +12,7 @@ import pytest
 from tests.support.repository import ROOT
 
 
-@pytest.mark.parametrize(("store", "examples"), [("file", 65), ("cluster", 13)])
+@pytest.mark.parametrize(("store", "examples"), [("file", 65), ("cluster", 26)])
 def test_store_agrees_with_the_model(store: str, examples: int) -> None:
     # Virtual time replaces the clocks of the whole process, and Hypothesis draws constants from all loaded modules.
     command = [sys.executable, "-m", "tests.specification", store, f"--examples={examples}", "--no-shrink"]

@@ -42,7 +42,7 @@ class LockRules(WriteRules):
         for held in self.held:
             require(held.holder.is_held, "a renewed lease was lost", held)
 
-    @step("Client.lock", "Lock.acquire", name=names, permits=st.sampled_from([1, 1, 2]))
+    @step("Client.lock", "Lock.acquire", "Lock.renew", "Lock.check", name=names, permits=st.sampled_from([1, 1, 2]))
     def acquire(self, name: str, permits: int) -> None:
         lock = self.succeed(
             self.client.lock, name, ttl=TTL_S, wait=0, owner=f"owner-{len(self.steps)}", permits=permits
@@ -50,7 +50,7 @@ class LockRules(WriteRules):
         if self.check(lambda: self.model.check_acquire(name, permits), lock.acquire) is None:
             self.held.append(self._granted(name, lock, permits))
 
-    @step("Client.election", "Election.campaign", "Election.leader", name=names)
+    @step("Client.election", "Election.campaign", "Election.leader", "Election.renew", "Election.check", name=names)
     def campaign(self, name: str) -> None:
         election = self.succeed(self.client.election, name, ttl=TTL_S, wait=0, candidate=f"candidate-{len(self.steps)}")
         if self.check(lambda: self.model.check_acquire(name, 1), election.campaign) is None:
@@ -61,17 +61,13 @@ class LockRules(WriteRules):
         fence = holder.fenced.fence
         require(self.model.grant(name, holder.owner, permits, fence), "a fencing token did not increase", fence)
         self.fences.append((name, fence))
+        self.check(lambda: None, holder.renew)
+        self.check(lambda: None, holder.check)
         return Held(name, fence, holder)
 
-    @step(
-        *(f"{owner}.{method}" for owner in ("Lock", "Election") for method in ("check", "renew")),
-        when=lambda self: self.held,
-        key=keys,
-    )
+    @step(when=lambda self: self.held, key=keys)
     def work_under_locks(self, key: str) -> None:
         for name, fence, holder in self.held:
-            self.check(lambda: None, holder.check)
-            self.check(lambda: None, holder.renew)
             put = Operation("put", key, b"1", fence=(name, fence))
             self.check(lambda put=put: self.model.transact([put])[0], self.client.put, key, b"1", fence=holder)
             self.settle()

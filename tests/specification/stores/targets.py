@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
+from dataclasses import replace
 from random import Random
 from typing import Any, ClassVar
 from unittest.mock import patch
@@ -84,6 +85,7 @@ class VirtualCluster(Target):
             flags = {"name": f"n{index}", "data": str(data), "members": members, "replicas": str(size)}
             flags |= {"http": f"{HOST}:{base + index}", "peer": f"{HOST}:{base + 50 + index}"}
             config = load_config(flags | {"root_token_file": self._token_file()}, {})
+            config = replace(config, drain_timeout_s=0.3)  # All nodes stop together, so none can take over.
             self._disks[config.data] = config, MemoryDirectory(f"{base + index:032x}")
         self._nodes: list[node.Node] = []
         self._running.callback(lambda: environment.run(self._stop()))
