@@ -95,8 +95,8 @@ class HistoryService:
         changes: list[tuple[bytes, Entry]] = []
         for history in _of_application_keys(histories):
             if history.last_ms >= since_ms:
-                timeline = await self._timeline(history, None, timeout_s, since_ms - 1)
-                changes += [(history.key, entry) for entry in timeline.entries if entry.time_ms >= since_ms]
+                entries = await self._recorded_entries(history, timeout_s, since_ms - 1)
+                changes += [(history.key, entry) for entry in entries if entry.time_ms >= since_ms]
                 if len(changes) >= PAGE_CHANGES:
                     return ChangesPage(changes, _cursor_of(history))
         return ChangesPage(changes, last)
@@ -128,7 +128,7 @@ class HistoryService:
             erased = history.erased().encode()
             if not history.entries or await self._keys.write(history_key(key), erased, version, timeout_s):
                 break
-        count = len((await self._timeline(history, None, timeout_s)).entries)
+        count = len(await self._recorded_entries(history, timeout_s))
         await self._cleaner.clean(key, timeout_s, READS_AT_ONCE)
         return count
 
@@ -190,6 +190,12 @@ class HistoryService:
         if step is None or step.entry is None:
             return step
         return timeline.settled(step, await self._value_of(timeline, step.entry, timeout_s))
+
+    async def _recorded_entries(self, history: History, timeout_s: float, at_ms: int = -1) -> list[Entry]:
+        """Return the entries within the limits. The key is read only if it can have changed without a record."""
+        is_covered = self._policies.table.coverage_of(history.key).covers(history.last_ms, self.now_ms())
+        current = None if is_covered or not history.entries else await self._keys.read(history.key, timeout_s)
+        return (await self._timeline(history, current, timeout_s, at_ms)).recorded
 
     async def _timeline(self, history: History, current: Record | None, timeout_s: float, at_ms: int = -1) -> Timeline:
         """Read the pages that reach back to `at_ms`, which by default are all."""

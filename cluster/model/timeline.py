@@ -74,6 +74,8 @@ class Timeline:
         self._is_whole = history.is_complete or (history.pages_are_complete and len(loaded) == len(history.pages))
         self.entries = self._stored[: count_within_limits(self._stored[: self.history.count], coverage, now_ms)]
         """The entries that the history shows, newest first."""
+        self.recorded = self.entries[len(self.history.entries) - len(history.entries) :]
+        """The same without an unrecorded current value, which still counts towards the limits."""
 
     @property
     def is_owned(self) -> bool:

@@ -96,6 +96,14 @@ class FileHistory:
             raise _no_history_error()
         return self._timeline(file, history, live_record(file, key, self._now_ms()))
 
+    def _recorded_entries(self, file: ReadTransaction, history: History, at_ms: int = -1) -> list[Entry]:
+        """Return the entries within the limits. The key is read only if it can have changed without a record."""
+        current = None
+        if not read_policies(file).table.coverage_of(history.key).covers(history.last_ms, self._now_ms()):
+            with suppress(EntryCorrupt):
+                current = live_record(file, history.key, self._now_ms())
+        return self._timeline(file, history, current, at_ms).recorded
+
     def _timeline(self, file: ReadTransaction, history: History, current: Record | None, at_ms: int = -1) -> Timeline:
         """Read the pages that reach back to `at_ms`, which by default are all."""
         pages = [file.register(history.page_key(page)).value for page in history.pages_back_to(at_ms)]
@@ -110,7 +118,7 @@ class FileHistory:
                     values.HistoryChange(
                         history.key.decode(), version_text(entry.version), _to_datetime(entry.time_ms), None, entry.size
                     )
-                    for entry in self._timeline(file, history, None, since_ms - 1).entries
+                    for entry in self._recorded_entries(file, history, since_ms - 1)
                     if entry.time_ms >= since_ms
                 ]
                 if len(changes) >= LIST_LIMIT_MAX:
@@ -137,7 +145,7 @@ class FileHistory:
         count = 0
         with suppress(EntryCorrupt):  # Erasing a corrupt history makes its key writable again.
             history = read_history(file, key)
-            count = len(self._timeline(file, history, None).entries)
+            count = len(self._recorded_entries(file, history))
         read_policies(file).tidy(file, history.erased(), self._now_ms(), ALL_LEFTOVERS)
         return count
 

@@ -49,6 +49,8 @@ class Keys(Timeline):
         self.granted_fences: set[tuple[str, int]] = set()
         self.highest_fences: dict[tuple[str, str], int] = {}
         """The highest fencing token of each key and lock. It outlasts the key's value."""
+        self.doubtful_fences: set[tuple[str, str, int]] = set()
+        """The fencing tokens of failed requests, which their keys may or may not remember."""
         self.remembered: dict[tuple[str | None, str], tuple[float, list[Operation], Any]] = {}
         """The time, the operations and the outcome of each access token's idempotency keys."""
 
@@ -80,6 +82,7 @@ class Keys(Timeline):
             if operation.kind != "compare":
                 results.append(self._result(operation, old, changes.get(key)))
         if errors:
+            self.doubtful_fences |= {(*name, number) for name, number in fences.items()}
             raise Refused(*errors)
         self.highest_fences = fences
         # Deleting a key that does not exist succeeds, but is no change.
@@ -111,6 +114,11 @@ class Keys(Timeline):
             return [*errors, "Fenced"]
         highest[operation.key, lock] = number
         return errors
+
+    def may_be_fenced(self, key: str, lock: str, number: int) -> bool:
+        """Return True if a failed request leaves it open whether the key accepts this fencing token."""
+        doubtful = [higher for *name, higher in self.doubtful_fences if name == [key, lock]]
+        return self.highest_fences.get((key, lock), 0) <= number < max(doubtful, default=0)
 
     def _changed(self, operation: Operation, old: Change | None, new: Change) -> Change:
         """Return the key's state after a write. `new` has the version of the write, and no value yet."""

@@ -151,6 +151,9 @@ class KeyRules(WriteRules):
     )
     def batch(self, drawn_fields: list[dict[str, Any]], level: str) -> None:
         batch = [self.resolve(fields) for fields in drawn_fields]
+        for index, operation in enumerate(batch):  # An earlier operation may fail and still leave its fencing token.
+            if any(earlier.fence and earlier.key == operation.key for earlier in batch[:index]):
+                batch[index] = replace(operation, fence=None)
         if level != "strong":  # A weak read need not see a weak write that has only just been acknowledged.
             batch = [*{each.key: replace(each, condition=None, fence=None) for each in batch}.values()]
         options = self.level_options(level, "r") | self.level_options(level, "w")

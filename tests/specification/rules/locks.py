@@ -68,6 +68,8 @@ class LockRules(WriteRules):
     @step(when=lambda self: self.held, key=keys)
     def work_under_locks(self, key: str) -> None:
         for name, fence, holder in self.held:
+            if self.model.may_be_fenced(key, name, fence):
+                continue
             put = Operation("put", key, b"1", fence=(name, fence))
             self.check(lambda put=put: self.model.transact([put])[0], self.client.put, key, b"1", fence=holder)
             self.settle()

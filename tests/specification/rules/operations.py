@@ -67,6 +67,7 @@ def resolve(fields: dict[str, Any], model: Model, fences: list[tuple[str, int]])
     """Replace the drawn condition and fence with a version and a fencing token that exist now."""
     number = fields.get("fence")
     fence = pick(fences, number) if fences and number is not None else None
+    fence = None if fence and model.may_be_fenced(fields["key"], *fence) else fence
     fields = fields | {"value": LARGE} if fields.get("value") == "large" else fields
     return Operation(**fields | {"condition": resolve_condition(fields, model), "fence": fence})
 
