@@ -75,7 +75,7 @@ class Timeline:
         self.entries = self._stored[: count_within_limits(self._stored[: self.history.count], coverage, now_ms)]
         """The entries that the history shows, newest first."""
         self.recorded = self.entries[len(self.history.entries) - len(history.entries) :]
-        """The same without an unrecorded current value, which still counts towards the limits."""
+        """The shown entries without an unrecorded current value, which still counts towards the limits."""
 
     @property
     def is_owned(self) -> bool:
