@@ -8,7 +8,7 @@ from itertools import pairwise, takewhile
 from typing import Any, NamedTuple
 
 from tests.specification.model.keys import Keys, Operation
-from tests.specification.model.state import Change, Policy, Refused, Version
+from tests.specification.model.state import Change, Commit, Policy, Refused, Version
 
 KEEP_VERSIONS_MAX = 1_000
 VERSION_LAG_S = 60
@@ -31,6 +31,8 @@ class KeyHistory:
     """The entries for the states before this index have exceeded a limit, or were erased."""
     aged_before: float = 0.0
     """Earlier times have been older than `keep_for`."""
+    erased: set[Commit] = field(default_factory=set)
+    """The commits of the values that outlived an erasure, after which the store no longer knows their owners."""
     restored: tuple[float, Change | None] | None = None
     """The time to which a rollback last returned the key, and the change that it made."""
 
@@ -127,6 +129,8 @@ class History(Keys):
         self.require("admin", key)
         history = self.histories[key]
         count, history.recorded, history.restored = len(history.recorded), [], None
+        if current := self.current(key):
+            history.erased.add(current.commit)
         self.add_state()
         history.lost_before = len(self.states) - 1
         return count
@@ -155,8 +159,7 @@ class History(Keys):
         then = self.states[to.index].values.get(key)
         if then is None or not then.is_live(self.now):
             return None
-        entry = next((entry for entry in self.entries(key) if entry.commit is then.commit), then)
-        return None if entry.owner and entry.is_recorded else then
+        return None if then.owner and then.is_recorded and then.commit not in self.histories[key].erased else then
 
     def allowed_steps(self, key: str, to: Moment, tolerance_s: float) -> set[str]:
         """Return what a plan may say about a key: "nothing", "put", "delete", "unknown", "owned" or "before-policy".

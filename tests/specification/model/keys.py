@@ -230,11 +230,7 @@ class Keys(Timeline):
                 change = self.current(key)
                 shown = {"is_prefix": False, "size": len(change.value), "value": change.value if values else None}
                 entries[key] = self.described(change) | shown
-        names = [
-            name
-            for name in sorted(entries, reverse=reverse)
-            if not after or (name < after if reverse else name > after)
-        ]
+        names = [name for name in sorted(entries, reverse=reverse) if name != after]
         return [entries[name] for name in names[:limit]]
 
     def exported(self, prefix: str) -> dict[str, Change]:
