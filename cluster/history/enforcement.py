@@ -73,8 +73,12 @@ class PolicyEnforcer:
 
     def needs_enforcing(self, request: WriteRequest) -> bool:
         """Return False if the write may take the ordinary path although its key has one of the prefixes."""
-        if not self._policies.is_loaded:
-            return True
+        return self._must_read_policies(request) or self._is_affected(request)
+
+    def _must_read_policies(self, request: WriteRequest) -> bool:
+        return not (self._policies.is_current if request.level is Level.STRONG else self._policies.is_loaded)
+
+    def _is_affected(self, request: WriteRequest) -> bool:
         policy = self._policies.table.policy_of(request.key)
         is_restricted = bool(policy.keep_versions) or policy.is_too_large(request.value)
         return is_restricted or self._is_in_transition(request.key, request.request_id)
@@ -103,13 +107,13 @@ class PolicyEnforcer:
         """Run one write, or a group from in_groups(), and return the outcomes in order."""
         first = requests[0]
         is_strong = first.level is Level.STRONG
-        if not self._policies.is_loaded:
+        if self._must_read_policies(first):
             deadline_s = self._now_s() + timeout_s
-            is_read = await self._policies.refresh(timeout_s / 2 if is_strong else min(timeout_s / 2, WEAK_WAIT_S))
+            await self._policies.refresh(timeout_s / 2 if is_strong else min(timeout_s / 2, WEAK_WAIT_S))
             timeout_s = deadline_s - self._now_s()
-            if is_strong and not is_read:
+            if is_strong and not self._policies.is_loaded:
                 return [ReplicasUnavailable(first.needed, 0, ())]
-            if not is_read or not self.needs_enforcing(first):
+            if not self._policies.is_loaded or (len(requests) == 1 and not self._is_affected(first)):
                 return [await self._coordinator.write(replace(first, timeout_s=timeout_s))]
         if not is_strong:
             policy = self._policies.table.policy_of(first.key)
@@ -127,9 +131,9 @@ class PolicyEnforcer:
 
     async def transact(self, request: TransactionRequest, author: Author | None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
-        if not self._policies.is_loaded:
+        if not self._policies.is_current:
             deadline_s = self._now_s() + request.timeout_s
-            if not await self._policies.refresh(request.timeout_s / 2):
+            if not await self._policies.refresh(request.timeout_s / 2) and not self._policies.is_loaded:
                 return ReplicasUnavailable(request.needed, 0, ())
             request = replace(request, timeout_s=deadline_s - self._now_s())
         table = self._policies.table

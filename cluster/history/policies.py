@@ -2,7 +2,8 @@
 
 A write only consults the copy, so a node without a majority still serves weak writes. That is safe because a change is
 reported as done only after every member has the new table on its disk. A node with a new data directory reads the table
-before its first write.
+before its first write. After any other start, strong writes try to read it first, because the node may have missed a
+change while it was not a member.
 """
 
 from __future__ import annotations
@@ -63,6 +64,8 @@ class Policies:
         self._read = read
         self._register = register
         self._version = 0
+        self.is_current = False
+        """True once the table has been read since the node started."""
         self.cleanup = CleanupRequests()
         self._saved = services.engine.metadata.get(SAVED_POLICIES)
         self.table = PolicyTable.decode(self._saved)
@@ -76,7 +79,7 @@ class Policies:
 
     def _update_prefixes(self) -> None:
         changed = self.table.recent_changes(self._services.context.ballots.now_ms())
-        self.prefixes = (*{*self.table.by_prefix, *changed},) if self.is_loaded else (b"",)
+        self.prefixes = (*{*self.table.by_prefix, *changed},) if self.is_current else (b"",)
 
     async def refresh(self, timeout_s: float = READ_TIMEOUT_S) -> bool:
         """Read the table and adopt it. Return False if no majority of its replicas replied."""
@@ -90,6 +93,7 @@ class Policies:
                 self._saved = value
                 self.table = PolicyTable.decode(value)
                 self._services.commits.set_metadata(SAVED_POLICIES, value)
+        self.is_current = True
         self._update_prefixes()
         return True
 

@@ -317,7 +317,7 @@ class Cluster:
             )
         )
         if len(self.nodes) - len(down) >= self.topology.majority:
-            await until(lambda: all(node.policies.is_loaded for node in self.nodes if node.node_id not in down))
+            await until(lambda: all(node.policies.is_current for node in self.nodes if node.node_id not in down))
         await asyncio.sleep(ROUND_TRIP_S)
 
     def key_with_primary(self, node_id: int) -> bytes:
