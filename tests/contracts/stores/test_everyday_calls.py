@@ -92,7 +92,7 @@ def test_a_duration_is_seconds_a_timedelta_or_text(db: Client, key: str) -> None
         assert db.lock_info(key).ttl == 60
     with db.watch(key + "quiet") as watch:
         assert watch.next("1ms") is watch.next(timedelta(0)) is None
-    for ttl in ("", "soon", "5 m", "-5", "nan", "1h30m", timedelta(0), timedelta(days=-1)):
+    for ttl in ("", "soon", "5 m", "-5", "nan", "1h30", timedelta(0), timedelta(days=-1)):
         with pytest.raises(kvstore.BadRequest):
             db.put(key, "", ttl=ttl)
 
