@@ -23,6 +23,7 @@ from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.history.enforcement import PolicyEnforcer
+from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.coverage import Coverage
@@ -672,7 +673,10 @@ MUTANTS = (
         "history-trusts-old-versions",
         "The time in a version does not prove when an unrecorded write happened.",
         "A rollback keeps half of a transaction that ran while history was off.",
-        lambda: [patch("kvstore.cluster.model.timeline.VERSION_LAG_MS", 0)],
+        lambda: [
+            patch("kvstore.cluster.model.timeline.VERSION_LAG_MS", 0),
+            patch.object(Policies, "__init__", mutant_patches.keep_ballots_across_policies),
+        ],
         replace(HISTORY, think_s=0.4, policy_changes=0.2),
     ),
     Mutant(

@@ -18,6 +18,7 @@ from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.history.enforcement import PolicyEnforcer
+from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.membership.epochs import abort_change
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.changes import PutChange
@@ -329,3 +330,7 @@ def prepare_every_delete(self: History, before: Record | None, after: Record, au
 def trim_and_stay_complete(self: History, *arguments: Any) -> History:
     trimmed = _trimmed(self, *arguments)
     return self if trimmed is self else structs.replace(trimmed, is_complete=True)
+
+
+def keep_ballots_across_policies(self, services, read, register, on_change, original=Policies.__init__) -> None:
+    original(self, services, read, register, lambda: None)
