@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from kvstore.cluster.history.internal_keys import InternalKeys
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
 from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.requests import ListOutcome, ListRequest
 from kvstore.cluster.model.timeline import RollbackStep, Timeline, may_have_changed_unrecorded
 from kvstore.storage.record import Record
@@ -128,8 +130,9 @@ class HistoryService:
             erased = history.erased().encode()
             if not history.entries or await self._keys.write(history_key(key), erased, version, timeout_s):
                 break
-        count = len(await self._recorded_entries(history, timeout_s))
-        await self._cleaner.clean(key, timeout_s, READS_AT_ONCE)
+        with _after_erasing():
+            count = len(await self._recorded_entries(history, timeout_s))
+            await self._cleaner.clean(key, timeout_s, READS_AT_ONCE)
         return count
 
     async def erase_prefix(self, prefix: bytes, after: bytes, timeout_s: float) -> tuple[int, bytes | None]:
@@ -140,7 +143,8 @@ class HistoryService:
         count = 0
         for first in range(0, len(histories), READS_AT_ONCE):
             group = histories[first : first + READS_AT_ONCE]
-            count += sum(await asyncio.gather(*(self.erase(history.key, timeout_s) for history in group)))
+            with _after_erasing():
+                count += sum(await asyncio.gather(*(self.erase(history.key, timeout_s) for history in group)))
             if self._now_s() >= until_s:
                 return count, _cursor_of(group[-1])
         return count, last
@@ -220,6 +224,15 @@ class HistoryService:
 def _of_application_keys(histories: Sequence[History]) -> list[History]:
     """Leave out the idempotency records that release 0.2 recorded under a policy for the empty prefix."""
     return [history for history in histories if not history.key.startswith(REGISTER_PREFIX)]
+
+
+@contextmanager
+def _after_erasing() -> Iterator[None]:
+    """Report a failed read as an unknown outcome, because some entries may be gone already."""
+    try:
+        yield
+    except NotChanged as error:
+        raise MayBeChanged(error.reason) from error
 
 
 def _cursor_of(history: History) -> bytes:

@@ -10,6 +10,7 @@ from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX, History
 from kvstore.cluster.model.intents import CommitOrAbort
+from kvstore.cluster.model.locks.register import MayBeChanged
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import ListRequest, WriteOk, WriteRequest
 from kvstore.cluster.protocol.versions import HISTORY_PAGES_PROTOCOL, POLICY_PROTOCOL
@@ -97,3 +98,22 @@ async def test_head_stays_short_unless_a_member_would_drop_its_pages(protocol: i
     (head,) = (await cluster.nodes[1].page(ListRequest(HISTORY_PREFIX, None, 9, True, Level.STRONG, 2, 5.0))).entries
     assert len(History.decode(KEY, head.value).entries) == head_entries
     assert len((await cluster.nodes[2].history.entries(KEY, 0, None, 100, 5.0))[0]) == 30
+
+
+@pytest.mark.parametrize("method", ["erase", "erase_prefix"])
+async def test_erasure_that_loses_its_quorum_halfway_has_an_unknown_outcome(method: str) -> None:
+    cluster = await with_policy(Policy(keep_versions=5))
+    await write(cluster, b"secret")
+    await write(cluster, b"a")
+    node = cluster.nodes[0]
+    coordinator_write = node.coordinator.write
+
+    async def write_and_lose_quorum(request: WriteRequest):
+        outcome = await coordinator_write(request)
+        cluster.network.cut_off(1)
+        cluster.network.cut_off(2)
+        return outcome
+
+    node.coordinator.write = write_and_lose_quorum
+    with pytest.raises(MayBeChanged):
+        await (node.history.erase(KEY, 5.0) if method == "erase" else node.history.erase_prefix(b"config/", b"", 5.0))
