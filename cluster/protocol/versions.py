@@ -35,4 +35,7 @@ POLICY_PROTOCOL = 14
 """The protocol version from which nodes enforce the policies of prefixes and the rate limits of tokens."""
 HISTORY_PAGES_PROTOCOL = 15
 """The protocol version from which nodes keep the pages of a long history. The version adds no message."""
-LATEST_PROTOCOL = HISTORY_PAGES_PROTOCOL
+PARTITION_PROTOCOL = 16
+"""The protocol version from which nodes relay requests, report their undelivered weak writes in heartbeats, and compare
+many partitions in one message."""
+LATEST_PROTOCOL = PARTITION_PROTOCOL
