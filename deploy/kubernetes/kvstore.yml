@@ -24,6 +24,8 @@ metadata:
   name: kvstore
   labels: {app.kubernetes.io/name: kvstore}
 spec:
+  # Each client stays with one pod, so that its weak reads see its own writes.
+  sessionAffinity: ClientIP
   selector: {app.kubernetes.io/name: kvstore}
   ports:
     - {name: https, port: 7001, targetPort: https}

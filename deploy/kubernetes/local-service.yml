@@ -12,6 +12,8 @@ spec:
   publishNotReadyAddresses: true
   # A cut-off site may not reach the API server, and would then keep sending connections to the other sites' pods.
   trafficDistribution: PreferClose
+  # Each client stays with one pod, so that its weak reads see its own writes.
+  sessionAffinity: ClientIP
   selector: {app.kubernetes.io/name: kvstore}
   ports:
     - {name: https, port: 7001, targetPort: https}

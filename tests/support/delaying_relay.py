@@ -16,7 +16,7 @@ class DelayingRelay:
         """Listen at an address in front of a HOST:PORT."""
         host, _, port = address.rpartition(":")
         self._target = host, int(port)
-        self._delay_s = delay_s
+        self.delay_s = delay_s
         self.listener = socket.create_server(at)
         self.url = f"http://{at[0]}:{self.listener.getsockname()[1]}"
         self.is_open = threading.Event()
@@ -33,7 +33,7 @@ class DelayingRelay:
             for end in (client, node):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             threading.Thread(target=self._copy, args=(node, client, 0.0), daemon=True).start()
-            self._copy(client, node, self._delay_s)
+            self._copy(client, node, self.delay_s)
 
     def _copy(self, source: socket.socket, target: socket.socket, delay_s: float) -> None:
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""nginx and HAProxy at the site of the node n1, while that site is cut off from n2 and n3."""
+"""nginx and HAProxy at the site of the node n1, while n2 and n3 are near, distant or cut off."""
 
 from __future__ import annotations
 
@@ -87,17 +87,37 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield site
 
 
-def test_haproxy_prefers_ready_nodes_and_falls_back_when_it_loses_them(site: Site) -> None:
+@pytest.mark.parametrize("name", ["haproxy", "nginx"])
+def test_proxy_uses_the_local_node_while_it_is_up_and_then_a_distant_one(site: Site, name: str) -> None:
+    for relay in site.relays:
+        relay.delay_s = 0.6  # A relay cannot delay the TCP handshake, so this stands for two round trips of 300 ms.
+    with site.proxy(name) as proxy:
+        for number in range(6):
+            value = str(number).encode()
+            assert site.call(proxy, "PUT", WEAK, value).receipt["coordinator"] == "n1"
+            assert site.call(proxy, "GET", WEAK, b"").body == value
+
+        site.cluster.kill("n1")
+        site.cluster.wait_ready("n2", "n3")
+        if name == "nginx":
+            assert site.call(proxy, "PUT", WEAK).status == 502
+        assert {site.weak_write(proxy) for _ in range(2)} == ({"n2"} if name == "haproxy" else {"n2", "n3"})
+        assert not site.is_down("nodes/n2")
+
+
+def test_haproxy_keeps_weak_requests_at_its_cut_off_node_even_after_a_restart(site: Site) -> None:
     site.cluster.cut(["n1"], ["n2", "n3"])
     wait_until(lambda: site.cluster.unready_reason("n1"), "n1 to be unready")
     site.cluster.wait_ready("n2", "n3")  # A node that has just started is unready while it misses a peer.
     with site.proxy("haproxy") as proxy:
         wait_until(lambda: site.is_down("nodes/n1"), "HAProxy to find n1 unready")
-        assert {site.weak_write(proxy) for _ in range(12)} == {"n2", "n3"}
+        assert {site.weak_write(proxy) for _ in range(12)} == {"n1"}
+        assert site.call(proxy, "GET", "/v1/cluster", b"").json()["node"] == "n2"
 
-        site.block_far_nodes()
-        far = ("nodes/n2", "nodes/n3", "weak/n2", "weak/n3")
-        wait_until(lambda: site.is_down(*far), "HAProxy to find n2 and n3 unreachable")
+        site.cluster.kill("n1")
+        wait_until(lambda: site.is_down("weak/n1"), "HAProxy to find n1 down")
+        site.cluster.spawn("n1")
+        wait_until(lambda: not site.is_down("weak/n1"), "n1 to pass the weak check")
         assert {site.weak_write(proxy) for _ in range(12)} == {"n1"}
 
 
@@ -119,20 +139,13 @@ def test_haproxy_uses_ready_nodes_that_do_not_know_the_weak_check(site: Site) ->
     with site.proxy("haproxy", {"GET /readyz/weak": "GET /readyz/unknown-to-this-release"}) as proxy:
         wait_until(lambda: site.is_down("weak/n1", "weak/n2", "weak/n3"), "the weak checks to fail")
 
-        assert {site.weak_write(proxy) for _ in range(12)} == {"n1", "n2", "n3"}
+        assert {site.weak_write(proxy) for _ in range(12)} == {"n1"}
 
 
 def test_nginx_keeps_using_a_node_that_rejects_strong_requests(site: Site) -> None:
-    """The far nodes stay marked as failed for the whole test, so that nginx does not try them again."""
-    site.block_far_nodes()
     site.cluster.cut(["n1"], ["n2", "n3"])
     wait_until(lambda: site.cluster.unready_reason("n1"), "n1 to be unready")
-    far = {
-        f"{example}:7001": f"{relay.url.removeprefix('http://')} fail_timeout=1h"
-        for example, relay in zip(ADDRESSES[1:], site.relays, strict=True)
-    }
-    with site.proxy("nginx", far) as proxy:
-        assert sorted(site.call(proxy, "PUT", WEAK).status for _ in range(6)) == [200] * 4 + [504] * 2
+    with site.proxy("nginx") as proxy:
         for _ in range(3):
             response = site.call(proxy, "PUT", STRONG)
             assert (response.status, bool(response.code)) == (503, True)

@@ -40,6 +40,10 @@ def test_cut_off_pod_stays_in_the_local_service_but_is_not_ready() -> None:
     assert CONTAINER["livenessProbe"]["httpGet"]["path"] == "/livez"
 
 
+def test_client_services_keep_each_client_at_one_pod() -> None:
+    assert CLIENT_SERVICE["sessionAffinity"] == LOCAL_SERVICE["spec"]["sessionAffinity"] == "ClientIP"
+
+
 def test_strict_schema_rejects_a_misspelled_field() -> None:
     stateful_set = copy.deepcopy(RESOURCES[-1])
     stateful_set["spec"]["template"]["spec"]["containers"][0]["readynessProbe"] = {}
