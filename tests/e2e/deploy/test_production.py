@@ -23,6 +23,7 @@ from tests.support.ports import BLOCK, PortBlock
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 INSTALL_STEPS = ("The command line", "Install")
+PROXY = "Behind a proxy"
 
 
 @pytest.fixture
@@ -43,7 +44,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 
 def test_every_section_of_the_guide_with_commands_is_tested() -> None:
-    assert list(BLOCKS) == [*FIRST_STEPS, *ON_MACHINES, "Compose", RESTORE]
+    assert list(BLOCKS) == [*FIRST_STEPS, *ON_MACHINES, "Compose", RESTORE, PROXY]
 
 
 @pytest.mark.cluster
@@ -55,6 +56,9 @@ def test_guide_yields_an_authenticated_monitored_and_backed_up_cluster(shell: Sh
     check_monitoring(tmp_path / HOSTS[0] / "etc/prometheus")
     shell("kvstore delete app/greeting")
     assert shell.follow(RESTORE).endswith("hello")
+    shell.follow(PROXY)
+    proxy = tmp_path / HOSTS[0] / "etc/haproxy/kvstore/proxy.pem"
+    ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(proxy, f"{proxy}.key")
     assert not [file for file in tmp_path.glob("*/*.token") if file.read_text().strip() in shell.transcript]
 
 
