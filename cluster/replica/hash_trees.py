@@ -29,6 +29,8 @@ LEAVES = 256
 Their checksums take 2 KiB, and a million keys in 64 partitions give 61 keys per leaf.
 """
 DIGEST_BYTES = 8
+SHORT_SUM_BYTES = 2
+"""The size of a shortened leaf checksum. A comparison of such checksums misses one in 65,536 differing leaves."""
 RowPosition = tuple[int, bytes]
 """The sort key of a row when rows are listed by key hash, as (hash of the key, key)."""
 ROWS_PER_PAGE = 4_096
@@ -155,9 +157,10 @@ class HashTrees:
         self._roots.pop(leaf // LEAVES, None)
         return leaf, total
 
-    def leaf_sums(self, partition: int) -> list[int]:
-        """Return the checksums of all leaves in a partition's hash tree, in order."""
-        return list(self._sums[partition * LEAVES : (partition + 1) * LEAVES])
+    def leaf_sums(self, partition: int, *, short: bool = False) -> list[int]:
+        """Return the checksums of all leaves in a partition's hash tree, in order. `short` keeps only the low bytes."""
+        sums = self._sums[partition * LEAVES : (partition + 1) * LEAVES]
+        return [total & 0xFFFF for total in sums] if short else list(sums)
 
     def leaves_of(self, partition: int) -> range:
         return range(partition * LEAVES, (partition + 1) * LEAVES)
@@ -187,15 +190,15 @@ async def row_pages(engine: StorageEngine, first: int, end: int) -> AsyncIterato
         after = None if is_complete else position_of(page.rows[-1])
 
 
-def pack(numbers: Iterable[int]) -> bytes:
-    """Encode 64-bit numbers as consecutive big-endian bytes."""
-    return b"".join(number.to_bytes(DIGEST_BYTES, "big") for number in numbers)
+def pack(numbers: Iterable[int], *, short: bool = False) -> bytes:
+    """Encode 64-bit numbers, or 16-bit numbers if `short` is set, as consecutive big-endian bytes."""
+    listed = list(numbers)
+    return struct.pack(f">{len(listed)}{'H' if short else 'Q'}", *listed)
 
 
-def unpack(packed: bytes) -> list[int]:
-    """Decode the numbers that pack() has encoded. Raises ValueError if the length is not a multiple of 8."""
-    if len(packed) % DIGEST_BYTES:
+def unpack(packed: bytes, *, short: bool = False) -> list[int]:
+    """Decode the numbers that pack() has encoded. Raises ValueError if the last number is incomplete."""
+    count, rest = divmod(len(packed), SHORT_SUM_BYTES if short else DIGEST_BYTES)
+    if rest:
         raise ValueError("Invalid length: each hash tree sum or digest must have 8 bytes")
-    return [
-        int.from_bytes(packed[offset : offset + DIGEST_BYTES], "big") for offset in range(0, len(packed), DIGEST_BYTES)
-    ]
+    return list(struct.unpack(f">{count}{'H' if short else 'Q'}", packed))

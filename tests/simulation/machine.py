@@ -155,6 +155,7 @@ class NodeProcess:
             move_bytes_per_s=options.move_bytes_per_s,
             switch_topology=self._enter_topology,
         )
+        self.node.anti_entropy.catches_up = options.catches_up
         self.local_node = LocalNode(
             identity=lambda: self.identity,
             secret=b"",

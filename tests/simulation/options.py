@@ -123,6 +123,7 @@ class SimulationOptions:
     failing_disks_rate: float = 0.0
 
     # Repair and background work.
+    catches_up: bool = True
     anti_entropy_interval_s: float = 3.0
     purge_after_s: float = 180.0
     aggressive_gc: bool = False

@@ -22,9 +22,13 @@ from tests.simulation.snapshot_listings import list_one_moment
 from tests.simulation.world import SimulatedWorld
 
 THREE_NODES = SimulationOptions(spares=1, clients=0, keys=12, partitions=8, timeout_s=8.0)
-ONE_NODE = SimulationOptions(nodes=1, spares=1, clients=0, keys=12, move_bytes_per_s=50, anti_entropy_interval_s=20.0)
-SLOW_ANTI_ENTROPY = SimulationOptions(clients=0, w_all=0.0, anti_entropy_interval_s=20.0)
-ONE_SPARE = SimulationOptions(spares=1, clients=0, keys=12, partitions=8, w_all=0.0, anti_entropy_interval_s=20.0)
+ONE_NODE = SimulationOptions(
+    nodes=1, spares=1, clients=0, keys=12, move_bytes_per_s=50, anti_entropy_interval_s=20.0, catches_up=False
+)
+SLOW_ANTI_ENTROPY = SimulationOptions(clients=0, w_all=0.0, anti_entropy_interval_s=20.0, catches_up=False)
+ONE_SPARE = SimulationOptions(
+    spares=1, clients=0, keys=12, partitions=8, w_all=0.0, anti_entropy_interval_s=20.0, catches_up=False
+)
 QUICK_PURGES = SimulationOptions(clients=0, keys=12, aggressive_gc=True, purge_after_s=1.0, clock_offset_max_s=1.0)
 WITHIN_S = 10.0
 

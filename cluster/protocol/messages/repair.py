@@ -58,12 +58,14 @@ class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
     """
 
 
-class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
+class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True, tag=12):
     """Asks a replica which leaves of a partition's hash tree have different checksums from the sender's."""
 
     reply_type: ClassVar[type] = LeavesCompared
     partition: int
     sums: bytes
+    short: bool = False
+    """True if `sums` has only the low 16 bits of each checksum. This needs PARTITION_PROTOCOL."""
 
 
 class CompareEntries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):

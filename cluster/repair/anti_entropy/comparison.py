@@ -1,7 +1,8 @@
 """Finds the keys that differ between two replicas, by comparing their hash trees (Merkle trees).
 
 A comparison checks the roots, then the leaves, then the rows under the leaves that differ. The module contains both
-sides: the node that sends the requests, and the peer that replies.
+sides: the node that sends the requests, and the peer that replies. Each step sends the requests for all partitions at
+once, so the number of round trips does not depend on the number of partitions.
 
 Under load some leaves always differ briefly, while a write is on its way to the other replica. Listing their rows would
 be costly and useless, because it forces journalled writes into the main table
@@ -18,7 +19,8 @@ failure could still undo.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -35,6 +37,7 @@ from kvstore.cluster.protocol.messages.repair import (
     RootsCompared,
 )
 from kvstore.cluster.protocol.messages.replication import PeerReply, PeerResult, Respond, Unhealthy
+from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
 from kvstore.cluster.repair.anti_entropy.differences import (
     RUN_LEAVES,
     Difference,
@@ -55,8 +58,14 @@ ROWS_MAX = 2_000
 
 Later comparisons find the remaining rows.
 """
-CONCURRENT_RUNS = 4
-"""The maximum number of ranges of hash tree leaves that are compared with one peer at the same time."""
+CONCURRENT_PARTITIONS = 1_024
+"""The most partitions whose hash tree leaves are compared with one peer at the same time, which takes up to 2 MiB."""
+FIRST_RUNS = 32
+"""The number of ranges of hash tree leaves that are compared first, to learn how many rows a leaf has."""
+CONCURRENT_RUNS = 4_096
+"""The most ranges of hash tree leaves that are compared with one peer at the same time, however few rows they have."""
+CONCURRENT_READS = 4
+"""The most ranges of hash tree leaves that a node reads at the same time. Listings of clients wait behind these."""
 RECHECK_DELAY_S = 0.25
 """The delay between two checks of the hash tree leaves. Most writes that were in flight arrive within this time."""
 PURGE_WAIT_S = 2.0
@@ -72,14 +81,11 @@ MANY_LEAVES = LEAVES // 4
 
 That many differences mean that data is missing, and not only that writes are in flight.
 """
-PARTITIONS_PER_GROUP = 16
-"""The number of partitions whose hash tree leaves are compared with a peer's together.
+KEYS_PER_BATCH = 20_000
+"""The approximate number of differing keys at which a comparison stops, so that those keys can be repaired first.
 
-Differing leaves are checked again after a delay, and the partitions of a group share that delay. The group is small
-because its differences may already be all that can be repaired in one batch.
+It is also the approximate number of rows that are compared at the same time.
 """
-KEYS_PER_BATCH = 5_000
-"""The approximate number of differing keys at which a comparison stops, so that those keys can be repaired first."""
 OnHigherWatermark = Callable[[int, int], None]
 """A callback for when another replica has purged tombstones up to a higher ballot (GC watermark) than this node.
 
@@ -104,6 +110,7 @@ class ReplicaComparer:
         self._services = services
         self._stats = stats
         self._on_higher_watermark = on_higher_watermark
+        self._reads = asyncio.Semaphore(CONCURRENT_READS)
 
     # -- starting a comparison ---------------------------------------------------------------------------------
 
@@ -113,26 +120,17 @@ class ReplicaComparer:
         """Return up to about KEYS_PER_BATCH keys that differ from the peer, or None if the peer cannot be compared now.
 
         `checks_max` limits how often the hash tree leaves are checked. With a single check, the result includes keys
-        that differ only because a write is in flight.
+        that differ only because a write is in flight. If the session is catching up, the result may miss a key.
         """
         roots = await self._compare_roots(session, partitions)
         if roots is None:
             return None
-        differing = [partition for partition in roots.differing if partition in set(partitions)]
+        differing = sorted(set(roots.differing).intersection(partitions))
         self._services.context.random.shuffle(differing)  # so that nodes start at different partitions of the peer
-        found = ComparisonResult(incomplete=set(differing))
-        watermarks = dict(roots.watermarks)
-        while differing and not session.should_stop and len(found.differences) < KEYS_PER_BATCH:
-            group = differing[:PARTITIONS_PER_GROUP]
-            differing = differing[PARTITIONS_PER_GROUP:]
-            for partition, leaves in (await self._persistently_differing_leaves(session, group, checks_max)).items():
-                if session.should_stop or len(found.differences) >= KEYS_PER_BATCH:
-                    break
-                watermark = max(
-                    watermarks.get(partition, NONE), self._services.watermarks.gc_watermarks.get(partition, NONE)
-                )
-                if await self._compare_rows(session, leaves, watermark, found.differences):
-                    found.incomplete.discard(partition)
+        leaves = await self._persistently_differing_leaves(session, differing, checks_max)
+        found = ComparisonResult(incomplete=set(differing) - leaves.keys())
+        runs = [run for partition in differing for run in leaf_runs(leaves.get(partition, ()))]
+        await self._compare_rows(session, deque(runs), dict(roots.watermarks), found)
         return found
 
     async def _compare_roots(self, session: PeerSession, partitions: Sequence[int]) -> RootsCompared | None:
@@ -187,12 +185,13 @@ class ReplicaComparer:
         """
         trees = self._services.trees
         differing = {}
-        for partition in partitions:
-            if session.should_stop:
-                break
-            reply = await self._compare_leaves(session, partition)
+
+        async def compare(partition: int) -> None:
+            reply = None if session.should_stop else await self._compare_leaves(session, partition)
             if isinstance(reply, LeavesCompared):
                 differing[partition] = set(reply.leaves).intersection(trees.leaves_of(partition))
+
+        await for_each_concurrently(partitions, compare, min(len(partitions), CONCURRENT_PARTITIONS))
         return differing
 
     async def _compare_leaves(self, session: PeerSession, partition: int) -> PeerResult:
@@ -200,9 +199,14 @@ class ReplicaComparer:
         services = self._services
         operations = services.replica.partitions
         watermarks = services.watermarks.gc_watermarks
+        # TCP sends only a few packets per round trip after an outage, so a quarter of the bytes saves round trips.
+        short = session.is_catching_up and services.context.peer_health.supports_protocol(
+            session.node_id, PARTITION_PROTOCOL
+        )
         while await self._has_purge_ended(partition):
             watermark = watermarks.get(partition)
-            reply = await session.compare(CompareLeaves(partition, pack(services.trees.leaf_sums(partition))))
+            sums = pack(services.trees.leaf_sums(partition, short=short), short=short)
+            reply = await session.compare(CompareLeaves(partition, sums, short))
             if session.should_stop or (watermarks.get(partition) == watermark and not operations.is_purging(partition)):
                 return reply
         return STILL_PURGING
@@ -217,39 +221,57 @@ class ReplicaComparer:
         return not operations.is_purging(partition)
 
     async def _compare_rows(
-        self, session: PeerSession, leaves: Iterable[int], watermark: int, found: list[Difference]
-    ) -> bool:
-        """Append to `found` the keys that differ under the given hash tree leaves. Return True if all were compared."""
+        self, session: PeerSession, runs: deque[tuple[int, int]], watermarks: Mapping[int, int], found: ComparisonResult
+    ) -> None:
+        """Add to `found` the keys that differ in the (first leaf, count) ranges. `watermarks` are the peer's.
+
+        Keys are spread evenly over the leaves, so the ranges that have been compared show how many more fit in memory.
+        """
+        own_watermarks = self._services.watermarks.gc_watermarks
         now_ms = self._services.context.ballots.now_ms()
-        is_complete = True
+        rows = leaves = 0
 
         async def compare(run: tuple[int, int]) -> None:
-            nonlocal is_complete
-            is_full = session.should_stop or len(found) >= KEYS_PER_BATCH
-            differing, is_run_complete = ([], False) if is_full else await self._compare_run(session, *run)
-            is_complete = is_complete and is_run_complete
-            found.extend(difference for difference in differing if not is_awaiting_purge(difference, watermark, now_ms))
+            nonlocal rows, leaves
+            first, count = run
+            partition = first // LEAVES
+            watermark = max(watermarks.get(partition, NONE), own_watermarks.get(partition, NONE))
+            differing, own_rows, is_complete = await self._compare_run(session, first, count)
+            rows += own_rows + sum(difference.local is None for difference in differing)
+            leaves += count
+            found.differences += [one for one in differing if not is_awaiting_purge(one, watermark, now_ms)]
+            if not is_complete:
+                found.incomplete.add(partition)
 
-        await for_each_concurrently(leaf_runs(leaves), compare, CONCURRENT_RUNS)
-        return is_complete
+        while runs and not session.should_stop and len(found.differences) < KEYS_PER_BATCH:
+            group: list[tuple[int, int]] = []
+            expected_rows = 0.0
+            while runs and len(group) < (CONCURRENT_RUNS if rows else FIRST_RUNS) and expected_rows < KEYS_PER_BATCH:
+                group.append(runs.popleft())
+                expected_rows += group[-1][1] * rows / max(leaves, 1)
+            await for_each_concurrently(group, compare, len(group))
+        found.incomplete.update(first // LEAVES for first, _ in runs)
 
-    async def _compare_run(self, session: PeerSession, first: int, count: int) -> tuple[list[Difference], bool]:
-        """Return the keys that differ in `count` hash tree leaves from `first` on, and whether the list is complete."""
+    async def _compare_run(self, session: PeerSession, first: int, count: int) -> tuple[list[Difference], int, bool]:
+        """Compare `count` hash tree leaves from `first` on.
+
+        Return the keys that differ, the number of this node's rows, and whether the list of keys is complete.
+        """
         try:
             own = await self._read_rows(first, count)
         except StorageError as error:
             log.error("Anti-entropy failed to read the rows to compare", first_leaf=first, error=str(error))
-            return [], False
-        reply = await session.compare(CompareEntries(first, count, pack(own)))
+            return [], 0, False
+        reply = None if session.should_stop else await session.compare(CompareEntries(first, count, pack(own)))
         if not isinstance(reply, EntriesCompared):
-            return [], False
+            return [], len(own), False
         is_run_complete = len(reply.rows) < ROWS_MAX
         if not is_run_complete and count > 1:  # the reply was truncated, so compare each half separately
             half = count // 2
-            lower, is_lower_complete = await self._compare_run(session, first, half)
-            upper, is_upper_complete = await self._compare_run(session, first + half, count - half)
-            return lower + upper, is_lower_complete and is_upper_complete
-        return find_differing_rows(own, unpack(reply.missing), reply.rows), is_run_complete
+            lower, _, is_lower_complete = await self._compare_run(session, first, half)
+            upper, _, is_upper_complete = await self._compare_run(session, first + half, count - half)
+            return lower + upper, len(own), is_lower_complete and is_upper_complete
+        return find_differing_rows(own, unpack(reply.missing), reply.rows), len(own), is_run_complete
 
     # -- replying to a peer's comparison -----------------------------------------------------------------------
 
@@ -283,7 +305,7 @@ class ReplicaComparer:
             partitions = [partition for partition, _ in request.roots]
         elif isinstance(request, CompareLeaves):
             partitions = [request.partition]
-            if len(unpack(request.sums)) != LEAVES:
+            if len(unpack(request.sums, short=request.short)) != LEAVES:
                 raise ValueError(f"invalid anti-entropy request: a partition's hash tree has exactly {LEAVES} leaves")
         else:
             unpack(request.digests)
@@ -317,8 +339,8 @@ class ReplicaComparer:
         return RootsCompared(differing, higher)
 
     def _leaves_reply(self, request: CompareLeaves) -> PeerReply:
-        own_sums = self._services.trees.leaf_sums(request.partition)
-        peer_sums = unpack(request.sums)
+        own_sums = self._services.trees.leaf_sums(request.partition, short=request.short)
+        peer_sums = unpack(request.sums, short=request.short)
         first = request.partition * LEAVES
         return LeavesCompared([first + index for index in range(LEAVES) if own_sums[index] != peer_sums[index]])
 
@@ -352,8 +374,9 @@ class ReplicaComparer:
         start = trees.leaf_bounds(first)[0]
         end = trees.leaf_bounds(first + count - 1)[1]
         found: dict[int, RowSummary] = {}
-        async for rows in row_pages(self._services.engine, start, end):
-            found |= rows_by_digest(rows)
+        async with self._reads:
+            async for rows in row_pages(self._services.engine, start, end):
+                found |= rows_by_digest(rows)
         totals = [0] * count
         for digest, row in found.items():
             totals[trees.leaf_of(row.key) - first] += digest

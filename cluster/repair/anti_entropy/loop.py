@@ -1,14 +1,14 @@
-"""Runs anti-entropy: each node compares itself with its peers periodically, and when a repair is requested.
+"""Runs anti-entropy: each node compares itself with its peers periodically, after an outage, and on request.
 
 For each pair of nodes, the one with the lower node id runs the comparison and repairs both sides, so that no work is
 done twice. The other node takes over if it has received no comparison for a while, because the connection may work in
-only one direction.
+only one direction. After an outage, each node that noticed it starts a catch-up: comparisons that skip all delays.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Set as AbstractSet
 from contextlib import AsyncExitStack
 
@@ -17,7 +17,12 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
-from kvstore.cluster.repair.anti_entropy.comparison import ComparisonResult, OnHigherWatermark, ReplicaComparer
+from kvstore.cluster.repair.anti_entropy.comparison import (
+    LEAF_CHECKS_MAX,
+    ComparisonResult,
+    OnHigherWatermark,
+    ReplicaComparer,
+)
 from kvstore.cluster.repair.anti_entropy.peer_session import CompareRequest, PeerSession
 from kvstore.cluster.repair.anti_entropy.reconciler import REPAIR_DELAY_S, Reconciler
 from kvstore.cluster.repair.anti_entropy.stats import AntiEntropyStats, ComparisonCounters
@@ -40,6 +45,14 @@ SKIPPED_INTERVALS_MAX = 12
 
 Meanwhile the peer may start a comparison itself. That helps if the peer can fetch records that this node cannot send.
 """
+NO_CATCH_UP_INTERVAL_S = 3_600.0
+"""The longest allowed interval. It is used to turn anti-entropy off, so it turns catch-ups off too."""
+POLL_S = 0.1
+"""The time between two checks for peers that have become reachable again."""
+QUIET_POLLS = 3
+"""A peer that is quiet in this many checks in a row may have missed writes, even if no check saw it as down."""
+CATCH_UP_COMPARISONS = 3
+"""The number of comparisons in a catch-up. The later ones find the keys that changed or failed during the first."""
 FAILED_ATTEMPTS_MAX = 3
 """A requested repair of a partition gives up after this many replica comparisons in a row that repaired nothing."""
 log = structlog.get_logger()
@@ -58,6 +71,7 @@ class AntiEntropy:
         """
         self._services = services
         self._interval_s = interval_s
+        self.catches_up = interval_s < NO_CATCH_UP_INTERVAL_S
         self._clock = services.context.clock
         self._random = services.context.random
         self.stats = AntiEntropyStats(services.topology, services.node_id)
@@ -65,7 +79,8 @@ class AntiEntropy:
         self._reconciler = Reconciler(services)
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         """One lock per peer, by node id, so that only one comparison with each peer runs at a time."""
-        self._in_progress: set[int] = set()
+        self._running: dict[int, asyncio.Task[None]] = {}
+        """The latest task that compares with each peer, by node id."""
         self._failed_comparisons: dict[int, int] = {}
         self._intervals_to_skip: dict[int, int] = {}
         self._started_s = self._clock.monotonic_s()
@@ -82,6 +97,8 @@ class AntiEntropy:
     async def run(self) -> None:
         """Compare with the peers periodically until cancelled. Each peer has its own task, so none delays another."""
         self._started_s = self._clock.monotonic_s()
+        if self.catches_up:
+            self._services.tasks.spawn(self._watch_peers(), "watch for peers that return")
         while True:
             await asyncio.sleep(self._interval_s * (0.75 + self._random.random() / 2))
             for member in self._services.topology().members:
@@ -90,7 +107,7 @@ class AntiEntropy:
 
     def _start_if_due(self, node_id: int) -> None:
         if (
-            node_id in self._in_progress
+            (node_id in self._running and not self._running[node_id].done())
             or self._services.health.flags
             or not self._services.context.peer_health.is_readable(node_id)
         ):
@@ -100,8 +117,7 @@ class AntiEntropy:
         if self._intervals_to_skip.get(node_id, 0) > 0:
             self._intervals_to_skip[node_id] -= 1
             return
-        self._in_progress.add(node_id)
-        self._services.tasks.spawn(self._compare_with(node_id), "compare with a peer")
+        self._running[node_id] = self._services.tasks.spawn(self._compare_with(node_id), "compare with a peer")
 
     def _is_silent(self, node_id: int) -> bool:
         """Return True if a peer that should start anti-entropy comparisons with this node has been silent too long."""
@@ -110,30 +126,36 @@ class AntiEntropy:
 
     async def _compare_with(self, node_id: int) -> None:
         """Compare with a peer and repair the differences, repeating for as long as any key gets repaired."""
-        try:
-            while await self._compare_once(node_id):
-                pass
-        finally:
-            self._in_progress.discard(node_id)
+        while await self._compare_once(node_id):
+            pass
 
-    async def _compare_once(self, node_id: int) -> bool:
+    async def _compare_once(self, node_id: int, *, is_catching_up: bool = False) -> bool:
         """Compare with a peer once and repair. Return True if any key was repaired, since more may then be waiting."""
+        partitions = self.stats.shared_partitions(node_id)
+        if not partitions:
+            return False
         counters = ComparisonCounters()
-        session = PeerSession(self._services.context, node_id, self._services.node_id, counters)
+        session = PeerSession(
+            self._services.context, node_id, self._services.node_id, counters, is_catching_up=is_catching_up
+        )
         async with self._locks[node_id]:
             try:
-                found = await self.comparer.find_differences(session, self.stats.shared_partitions(node_id))
+                found = await self.comparer.find_differences(
+                    session, partitions, 1 if is_catching_up else LEAF_CHECKS_MAX
+                )
                 if found is None:
                     return False
                 unrepaired: set[bytes] = set()
                 if found.differences:
-                    await asyncio.sleep(REPAIR_DELAY_S)
+                    await asyncio.sleep(0 if is_catching_up else REPAIR_DELAY_S)
                     unrepaired = await self._reconciler.reconcile(session, found.differences)
                 self._record_result(node_id, found, counters, unrepaired)
             finally:
                 self.stats.totals.add(counters)
         self._failed_comparisons[node_id] = (
-            0 if counters.keys_repaired or not unrepaired else self._failed_comparisons.get(node_id, 0) + 1
+            0
+            if counters.keys_repaired or not unrepaired or is_catching_up
+            else self._failed_comparisons.get(node_id, 0) + 1
         )
         self._intervals_to_skip[node_id] = min(1 << self._failed_comparisons[node_id], SKIPPED_INTERVALS_MAX + 1) - 1
         return counters.keys_repaired > 0
@@ -153,6 +175,35 @@ class AntiEntropy:
                 sent=counters.keys_sent,
                 cleared=counters.keys_cleared,
             )
+
+    # -- catching up after an outage ---------------------------------------------------------------------------
+
+    async def _watch_peers(self) -> None:
+        """Start a catch-up with each peer as soon as it can be compared again after an outage, until cancelled."""
+        services = self._services
+        is_readable = services.context.peer_health.is_readable
+        is_quiet = services.context.transport.is_quiet
+        missed_polls: Counter[int] = Counter()
+        while True:
+            await asyncio.sleep(POLL_S)
+            for node_id in services.topology().by_node_id:
+                if node_id == services.node_id:
+                    continue
+                if services.health.flags or not is_readable(node_id):
+                    missed_polls[node_id] = QUIET_POLLS
+                elif is_quiet(node_id):
+                    missed_polls[node_id] += 1
+                elif missed_polls.pop(node_id, 0) >= QUIET_POLLS:
+                    if node_id in self._running:  # It may be waiting for a reply that the outage has lost.
+                        self._running[node_id].cancel()
+                    self._running[node_id] = services.tasks.spawn(self._catch_up(node_id), "catch up with a peer")
+
+    async def _catch_up(self, node_id: int) -> None:
+        """Compare without delays, and then once in the ordinary way, which misses no key."""
+        for _ in range(CATCH_UP_COMPARISONS):
+            await self._compare_once(node_id, is_catching_up=True)
+            await asyncio.sleep(POLL_S)
+        await self._compare_with(node_id)
 
     # -- repair on request -------------------------------------------------------------------------------------
 

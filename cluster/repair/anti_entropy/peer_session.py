@@ -9,6 +9,8 @@ from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.protocol.messages.repair import CompareEntries, CompareLeaves, CompareRoots
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
+    DigestRead,
+    DigestReply,
     NoReply,
     PeerRequest,
     PeerResult,
@@ -30,7 +32,17 @@ _encode = msgspec.msgpack.Encoder().encode
 class PeerSession:
     """Sends the requests of one anti-entropy comparison to a peer and to this node's own replica."""
 
-    def __init__(self, context: ProtocolContext, node_id: int, own_id: int, counters: ComparisonCounters) -> None:
+    def __init__(
+        self,
+        context: ProtocolContext,
+        node_id: int,
+        own_id: int,
+        counters: ComparisonCounters,
+        *,
+        is_catching_up: bool = False,
+    ) -> None:
+        self.is_catching_up = is_catching_up
+        """True if the peer has just become reachable again, so that speed matters more than finding every key."""
         self._context = context
         self.node_id = node_id
         self._own_id = own_id
@@ -61,11 +73,16 @@ class PeerSession:
         )
         return reply
 
-    async def send_local(self, request: ReadRecord | Accept) -> PeerResult:
+    async def send_local(self, request: ReadRecord | DigestRead | Accept) -> PeerResult:
         """Send a Paxos read or accept to this node's own replica through the transport, and return the reply."""
         return await send_request(
             self._context.transport, self._own_id, self._context.for_epoch(self._epoch, request), REPLY_TIMEOUT_S
         )
+
+    async def value_sizes(self, keys: list[bytes], *, local: bool) -> dict[bytes, int]:
+        """Return the sizes of the keys' values on this node or on the peer. A key of unknown size is left out."""
+        reply = await (self.send_local if local else self._send)(DigestRead(keys, wants_sizes=True))
+        return {entry.key: entry.size for entry in reply.entries} if isinstance(reply, DigestReply) else {}
 
     async def _send(self, request: PeerRequest) -> PeerResult:
         reply = await send_request(

@@ -1,7 +1,7 @@
 """Repairs the keys that anti-entropy found to differ, by sending the newer record to the replica that lacks it.
 
 A key that is being written always differs for a moment, and needs no repair. So a key is repaired only if both replicas
-still hold what they held REPAIR_DELAY_S earlier.
+still hold what the comparison found. Except during a catch-up, that check comes REPAIR_DELAY_S later.
 
 A repair is an ordinary accept, sent to the peer or to this node's own replica, so it never bypasses a promise. If only
 the fencing tokens differ, the record is sent with the tokens of both replicas. An accept under an unchanged ballot does
@@ -11,10 +11,11 @@ nothing but merge the tokens.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, auto
+from functools import partial
 
+from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.reading.read_repair import clear_promise
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.replication import (
@@ -28,7 +29,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.repair.anti_entropy.differences import Difference, ballot_of
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
-from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.fences import fences_digest
@@ -36,23 +37,18 @@ from kvstore.storage.record import Record
 
 REPAIR_DELAY_S = 1.0
 """The delay between finding a difference and repairing it, which gives writes in flight time to arrive."""
-BATCH_KEYS_MAX = 64
-"""The maximum number of keys that are repaired at once. The keys of a batch share disk reads and commits."""
-BATCH_BYTES_MAX = 16 << 20
-"""The approximate memory limit for the values of one repair batch. Sizes are estimated from the previous batches."""
-VALUE_BYTES_GUESSED = 1 << 20
-"""The value size that is assumed for the first repair batch, before any real size is known."""
+BATCH_KEYS_MAX = 2_048
+"""The most keys that are repaired at once in each direction. The keys of a batch share their round trips."""
+BATCH_BYTES_MAX = 4 << 20
+"""The limit for the values of one repair batch. Client requests may have to wait behind them on the connection."""
+VALUE_BYTES_GUESSED = 64 << 10
+"""The size that is assumed for a value if its replica reports none, as the oldest releases do."""
+KEYS_PER_STEP = 256
+"""The number of repairs that start together, before client requests get a turn."""
 BUSY_PROTOCOL_RUNS = 16
 """The number of running client operations at which this node counts as busy, and repair slows down."""
 BUSY_PAUSE_S = 0.05
-"""The pause before each repair batch while this node is busy with client requests."""
-CONCURRENT_CLEARINGS = 16
-"""The most consensus rounds that anti-entropy runs at once for keys whose repair an abandoned Paxos promise blocks."""
-CLEARING_S_MAX = 15.0
-"""How long anti-entropy keeps starting consensus rounds for keys whose repair an abandoned Paxos promise blocks.
-
-The limit matters if the primaries of many keys do not reply. The next comparison handles the remaining keys.
-"""
+"""The pause before each step of a repair batch while this node is busy with client requests."""
 
 
 class _RepairOutcome(Enum):
@@ -68,108 +64,96 @@ class Reconciler:
     def __init__(self, services: NodeServices) -> None:
         self._services = services
 
-    async def reconcile(self, session: PeerSession, differences: Iterable[Difference]) -> set[bytes]:
-        """Check each difference again and repair it. Return the keys that could not be repaired.
-
-        The caller must wait at least REPAIR_DELAY_S between finding the differences and this call.
-        """
-        unrepaired: set[bytes] = set()
-        blocked: dict[bytes, Record] = {}
-        pending = deque(differences)
-        largest = VALUE_BYTES_GUESSED
-        while pending and not session.should_stop:
-            await self._pause_if_busy()
-            count = max(1, min(BATCH_KEYS_MAX, BATCH_BYTES_MAX // largest))
-            batch = [pending.popleft() for _ in range(min(count, len(pending)))]
-            repairs = [_KeyRepair(self._services, session, difference) for difference in batch]
-            await asyncio.gather(*(repair.run() for repair in repairs))
-            for repair in repairs:
-                if repair.outcome is _RepairOutcome.UNREPAIRED:
-                    unrepaired.add(repair.key)
-                elif repair.outcome is None and repair.record is not None:
-                    blocked[repair.key] = repair.record
-            if sizes := [len(repair.record.value or b"") for repair in repairs if repair.record is not None]:
-                largest = max(largest // 2, 1, *sizes)
-        unrepaired |= {difference.key for difference in pending}
-        return unrepaired | await self._clear_promises(session, blocked)
-
-    async def _pause_if_busy(self) -> None:
-        """Pause briefly if this node is busy, so that client requests take priority over repair."""
-        if len(self._services.context.deadlines) >= BUSY_PROTOCOL_RUNS:
-            await asyncio.sleep(BUSY_PAUSE_S)
-
-    async def _clear_promises(self, session: PeerSession, blocked: dict[bytes, Record]) -> set[bytes]:
-        """Run a full consensus round for each key whose repair a replica rejected, having promised a higher ballot.
-
-        Return the keys for which that failed too.
-        """
-        clock = self._services.context.clock
-        topology = self._services.topology()
-        deadline_s = clock.monotonic_s() + CLEARING_S_MAX
-        unrepaired = set(blocked)
-
-        async def clear(key: bytes) -> None:
-            if clock.monotonic_s() >= deadline_s:
-                return
-            outcome: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-            clear_promise(self._services.context, topology, key, blocked[key], outcome.set_result)
-            if isinstance(await outcome, ReadBackResult):
-                session.counters.keys_cleared += 1
-                unrepaired.discard(key)
-
-        await for_each_concurrently(blocked, clear, CONCURRENT_CLEARINGS)
+    async def reconcile(self, session: PeerSession, differences: Sequence[Difference]) -> set[bytes]:
+        """Check each difference again and repair it. Return the keys that could not be repaired."""
+        unrepaired = {difference.key for difference in differences}
+        async with asyncio.TaskGroup() as group:
+            for is_local_newer in (True, False):
+                one_way = [difference for difference in differences if difference.is_local_newer == is_local_newer]
+                group.create_task(self._repair_one_way(session, one_way, unrepaired))
         return unrepaired
+
+    async def _repair_one_way(self, session: PeerSession, pending: list[Difference], unrepaired: set[bytes]) -> None:
+        """Repair keys that are all newer on the same replica, and remove them from `unrepaired`."""
+
+        async def repair(difference: Difference) -> None:
+            if await _KeyRepair(self._services, session, difference).run() is not _RepairOutcome.UNREPAIRED:
+                unrepaired.discard(difference.key)
+
+        while pending and not session.should_stop:
+            differences, pending = pending[:BATCH_KEYS_MAX], pending[BATCH_KEYS_MAX:]
+            for batch in _batches(differences, await _value_sizes(session, differences)):
+                async with asyncio.TaskGroup() as group:
+                    for start in range(0, len(batch), KEYS_PER_STEP):
+                        is_busy = len(self._services.context.deadlines) >= BUSY_PROTOCOL_RUNS
+                        await asyncio.sleep(BUSY_PAUSE_S if is_busy else 0)
+                        if session.should_stop:
+                            return
+                        for difference in batch[start : start + KEYS_PER_STEP]:
+                            group.create_task(repair(difference))
+
+
+async def _value_sizes(session: PeerSession, differences: Sequence[Difference]) -> dict[bytes, int]:
+    """Return the value sizes of keys that are all newer on the same replica."""
+    keys = [difference.key for difference in differences]
+    local = differences[0].is_local_newer
+    parts = (
+        session.value_sizes(keys[start : start + KEYS_MAX], local=local) for start in range(0, len(keys), KEYS_MAX)
+    )
+    return {key: size for sizes in await asyncio.gather(*parts) for key, size in sizes.items()}
+
+
+def _batches(differences: Sequence[Difference], sizes: Mapping[bytes, int]) -> Iterator[list[Difference]]:
+    """Split the keys into batches of up to BATCH_BYTES_MAX. A larger value is a batch of its own."""
+    batch: list[Difference] = []
+    total = 0
+    for difference in differences:
+        size = sizes.get(difference.key, VALUE_BYTES_GUESSED)
+        if batch and total + size > BATCH_BYTES_MAX:
+            yield batch
+            batch, total = [], 0
+        batch.append(difference)
+        total += size
+    yield batch
 
 
 class _KeyRepair:
     """The repair of one key that differs between this node and a peer."""
 
-    __slots__ = ("_difference", "_services", "_session", "key", "outcome", "record")
+    __slots__ = ("_difference", "_services", "_session", "key")
 
     def __init__(self, services: NodeServices, session: PeerSession, difference: Difference) -> None:
         self._services = services
         self._session = session
         self._difference = difference
         self.key = difference.key
-        self.record: Record | None = None
-        """The newer of the two replicas' records for the key under repair, once it has been read."""
-        self.outcome: _RepairOutcome | None = None
-        """The result of repairing the key.
 
-        It stays None if the replica rejected the record, having promised a higher ballot.
-        """
-
-    async def run(self) -> None:
+    async def run(self) -> _RepairOutcome:
         """Read the key from both replicas again and, if neither has changed, repair the one that is behind."""
         session = self._session
         difference = self._difference
         is_local_newer = difference.is_local_newer
         needs_space = difference.local is None or not difference.local.tombstone
         if is_local_newer and not self._services.context.peer_health.is_writable(session.node_id, needs_space):
-            self.outcome = _RepairOutcome.UNREPAIRED
-            return
+            return _RepairOutcome.UNREPAIRED
         reads_local_value = is_local_newer or difference.only_fences_differ
         local = await session.send_local(ReadRecord(self.key, value=reads_local_value))
         if isinstance(local, RecordReply) and not _is_unchanged(local, difference.local):
-            self.outcome = _RepairOutcome.OBSOLETE
-            return
+            return _RepairOutcome.OBSOLETE
         remote = await session.send_remote(ReadRecord(self.key, value=not reads_local_value))
         if not isinstance(local, RecordReply) or not isinstance(remote, RecordReply):
-            self.outcome = _RepairOutcome.UNREPAIRED
-        elif not _is_unchanged(remote, difference.remote):
-            self.outcome = _RepairOutcome.OBSOLETE
-        else:
-            session.counters.note_difference(self.key)
-            if difference.only_fences_differ:
-                await self._join_fences(local.record, remote.record)
-            else:
-                self.record = local.record if is_local_newer else remote.record
-                await self._copy_newer_record(is_local_newer)
-
-    async def _copy_newer_record(self, is_local_newer: bool) -> None:
-        session = self._session
-        record = self.record
+            return _RepairOutcome.UNREPAIRED
+        if not _is_unchanged(remote, difference.remote):
+            return _RepairOutcome.OBSOLETE
+        session.counters.note_difference(self.key)
+        if difference.only_fences_differ:
+            return await self._join_fences(local.record, remote.record)
+        record = local.record if is_local_newer else remote.record
         assert record is not None, "the newer side of a difference must have a record"
+        return await self._copy_newer_record(record, is_local_newer)
+
+    async def _copy_newer_record(self, record: Record, is_local_newer: bool) -> _RepairOutcome:
+        session = self._session
         send = session.send_remote if is_local_newer else session.send_local
         older = self._difference.remote if is_local_newer else self._difference.local
         reply = await send(Accept(self.key, record, NONE, yielding=record.weak))
@@ -180,22 +164,31 @@ class _KeyRepair:
         ):
             reply = await send(Accept(self.key, record, NONE))
         if isinstance(reply, Accepted):
-            self.outcome = _RepairOutcome.REPAIRED
             if is_local_newer:
                 session.counters.keys_sent += 1
             else:
                 session.counters.keys_fetched += 1
-        elif not isinstance(reply, Refused):
-            self.outcome = _RepairOutcome.UNREPAIRED
-        elif reply.ballot >= record.ballot:
-            self.outcome = _RepairOutcome.OBSOLETE
+            return _RepairOutcome.REPAIRED
+        if not isinstance(reply, Refused):
+            return _RepairOutcome.UNREPAIRED
+        return _RepairOutcome.OBSOLETE if reply.ballot >= record.ballot else await self._clear_promise(record)
 
-    async def _join_fences(self, local: Record | None, remote: Record | None) -> None:
+    async def _clear_promise(self, record: Record) -> _RepairOutcome:
+        """Run a full consensus round, because a replica has rejected the record after promising a higher ballot."""
+        outcome: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
+        services = self._services
+        clear_promise(services.context, services.topology(), self.key, record, partial(set_result_once, outcome))
+        if not isinstance(await outcome, ReadBackResult):
+            return _RepairOutcome.UNREPAIRED
+        self._session.counters.keys_cleared += 1
+        return _RepairOutcome.REPAIRED
+
+    async def _join_fences(self, local: Record | None, remote: Record | None) -> _RepairOutcome:
         """Merge the fencing tokens of two copies of one write, and send the result to each replica that lacks any."""
         assert local is not None, "a replica that reports a ballot must have a record"
         assert remote is not None, "a replica that reports a ballot must have a record"
         session = self._session
-        self.record = record = local.with_fences(remote.fences)
+        record = local.with_fences(remote.fences)
         replies = []
         if record.fences != remote.fences:
             replies.append(await session.send_remote(Accept(self.key, record, NONE)))
@@ -204,11 +197,10 @@ class _KeyRepair:
             replies.append(await session.send_local(Accept(self.key, record, NONE)))
             session.counters.keys_fetched += isinstance(replies[-1], Accepted)
         if all(isinstance(reply, Accepted) for reply in replies):
-            self.outcome = _RepairOutcome.REPAIRED
-        elif any(isinstance(reply, Refused) for reply in replies):  # the replica has a newer record by now
-            self.outcome = _RepairOutcome.OBSOLETE
-        else:  # the replica is unhealthy or did not reply
-            self.outcome = _RepairOutcome.UNREPAIRED
+            return _RepairOutcome.REPAIRED
+        if any(isinstance(reply, Refused) for reply in replies):  # the replica has a newer record by now
+            return _RepairOutcome.OBSOLETE
+        return _RepairOutcome.UNREPAIRED  # the replica is unhealthy or did not reply
 
 
 def _is_unchanged(reply: RecordReply, row: RowSummary | None) -> bool:

@@ -23,6 +23,7 @@ from kvstore.cluster.protocol.messages.repair import (
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
+    DigestRead,
     Forward,
     PeerReply,
     PeerRequest,
@@ -312,7 +313,10 @@ async def test_replicas_converge_despite_lost_messages() -> None:
 
 @pytest.mark.parametrize("kind", quick_first(1, [Accept, CompareLeaves, CompareEntries, ReadRecord]))
 @pytest.mark.parametrize("is_detected", [True, False])
-async def test_peer_that_dies_during_repair_does_not_block_other_peers(kind: type, is_detected: bool) -> None:
+async def test_peer_that_dies_during_repair_does_not_block_other_peers(
+    monkeypatch: pytest.MonkeyPatch, kind: type, is_detected: bool
+) -> None:
+    monkeypatch.setattr(reconciler, "BATCH_KEYS_MAX", 64)
     cluster = await form_with_anti_entropy()
     records = {}
     for key in MANY_KEYS[:400]:
@@ -341,7 +345,7 @@ async def test_peer_that_dies_during_repair_does_not_block_other_peers(kind: typ
     to_dead_peer = [
         request
         for _, target, request in recorded
-        if target == 2 and isinstance(request, (*COMPARE_REQUESTS, ReadRecord, Accept, AcceptMany))
+        if target == 2 and isinstance(request, ReadRecord | Accept | AcceptMany)
     ]
     assert len(to_dead_peer) < 300, "most repairs must not even be attempted"
     cluster.network.heal()
@@ -358,9 +362,9 @@ async def test_peer_that_becomes_unhealthy_during_repair_gets_no_more_requests()
             Delivery.DELIVERED, ReadRecord, source=node.node_id, target=2, on_match=report_unhealthy
         )
     recorded = record_requests_with_source(cluster)
-    await until(lambda: count_by_type(recorded, ReadRecord), 20)
+    await until(lambda: count_by_type(recorded, DigestRead), 20)
     await asyncio.sleep(0.1)
-    assert 1 <= count_by_type(recorded, ReadRecord)["ReadRecord"] <= 2 * reconciler.BATCH_KEYS_MAX
+    assert count_by_type(recorded, ReadRecord) == {}
 
 
 async def test_anti_entropy_continues_after_a_reply_that_never_arrives() -> None:
@@ -374,6 +378,20 @@ async def test_anti_entropy_continues_after_a_reply_that_never_arrives() -> None
     await asyncio.sleep(SEVERAL_ROUNDS_S)
     cluster.network.rules.pop()
     await until(partial(all_hold, cluster, {b"key": record}), 30)
+
+
+async def test_catch_up_does_not_wait_for_a_comparison_that_began_before_the_outage() -> None:
+    """Only nodes 0 and 1 notice the outage, because node 2 never sees them as down."""
+    cluster = await form_with_anti_entropy()
+    recorded = record_requests_with_source(cluster)
+    cluster.network.add_rule(Delivery.SILENT, *COMPARE_REQUESTS)
+    await until(lambda: count_by_type(recorded, CompareRoots)["CompareRoots"] >= 3, 20)
+    record = new_record(cluster)
+    await accept_on(cluster, b"key", record, [2])
+    cluster.network.cut_off(2)
+    await asyncio.sleep(1)
+    cluster.network.heal()
+    await until(partial(all_hold, cluster, {b"key": record}), reconciler.REPAIR_DELAY_S / 2)
 
 
 def first_two_positions(cluster: Cluster, key: bytes) -> list[int]:
@@ -496,7 +514,7 @@ def arrive_soon(cluster: Cluster, node_id: int, record: Record) -> None:
 async def test_repair_slows_down_while_the_node_is_busy_with_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconciler, "BUSY_PROTOCOL_RUNS", 0)
     monkeypatch.setattr(reconciler, "BUSY_PAUSE_S", 3.0)
-    monkeypatch.setattr(reconciler, "BATCH_KEYS_MAX", 10)
+    monkeypatch.setattr(reconciler, "KEYS_PER_STEP", 10)
     cluster = await form_with_anti_entropy()
     records = {}
     for key in MANY_KEYS[:50]:
