@@ -37,5 +37,5 @@ HISTORY_PAGES_PROTOCOL = 15
 """The protocol version from which nodes keep the pages of a long history. The version adds no message."""
 PARTITION_PROTOCOL = 16
 """The protocol version from which nodes relay requests, report their undelivered weak writes in heartbeats, and compare
-shortened hash tree leaves."""
+hash trees with short checksums and long ranges of leaves."""
 LATEST_PROTOCOL = PARTITION_PROTOCOL

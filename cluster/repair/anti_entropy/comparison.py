@@ -37,7 +37,6 @@ from kvstore.cluster.protocol.messages.repair import (
     RootsCompared,
 )
 from kvstore.cluster.protocol.messages.replication import PeerReply, PeerResult, Respond, Unhealthy
-from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
 from kvstore.cluster.repair.anti_entropy.differences import (
     RUN_LEAVES,
     Difference,
@@ -60,8 +59,8 @@ Later comparisons find the remaining rows.
 """
 CONCURRENT_PARTITIONS = 1_024
 """The most partitions whose hash tree leaves are compared with one peer at the same time, which takes up to 2 MiB."""
-FIRST_RUNS = 32
-"""The number of ranges of hash tree leaves that are compared first, to learn how many rows a leaf has."""
+ROWS_PER_LEAF_GUESSED = 256
+"""The number of rows that a hash tree leaf is assumed to have at first: that of four million keys in 64 partitions."""
 CONCURRENT_RUNS = 4_096
 """The most ranges of hash tree leaves that are compared with one peer at the same time, however few rows they have."""
 CONCURRENT_READS = 4
@@ -129,8 +128,8 @@ class ReplicaComparer:
         self._services.context.random.shuffle(differing)  # so that nodes start at different partitions of the peer
         leaves = await self._persistently_differing_leaves(session, differing, checks_max)
         found = ComparisonResult(incomplete=set(differing) - leaves.keys())
-        runs = [run for partition in differing for run in leaf_runs(leaves.get(partition, ()))]
-        await self._compare_rows(session, deque(runs), dict(roots.watermarks), found)
+        pending = deque(leaves[partition] for partition in differing if leaves.get(partition))
+        await self._compare_rows(session, pending, dict(roots.watermarks), found)
         return found
 
     async def _compare_roots(self, session: PeerSession, partitions: Sequence[int]) -> RootsCompared | None:
@@ -200,9 +199,7 @@ class ReplicaComparer:
         operations = services.replica.partitions
         watermarks = services.watermarks.gc_watermarks
         # TCP sends only a few packets per round trip after an outage, so a quarter of the bytes saves round trips.
-        short = session.is_catching_up and services.context.peer_health.supports_protocol(
-            session.node_id, PARTITION_PROTOCOL
-        )
+        short = session.is_catching_up and session.has_partition_protocol
         while await self._has_purge_ended(partition):
             watermark = watermarks.get(partition)
             sums = pack(services.trees.leaf_sums(partition, short=short), short=short)
@@ -221,11 +218,11 @@ class ReplicaComparer:
         return not operations.is_purging(partition)
 
     async def _compare_rows(
-        self, session: PeerSession, runs: deque[tuple[int, int]], watermarks: Mapping[int, int], found: ComparisonResult
+        self, session: PeerSession, pending: deque[set[int]], watermarks: Mapping[int, int], found: ComparisonResult
     ) -> None:
-        """Add to `found` the keys that differ in the (first leaf, count) ranges. `watermarks` are the peer's.
+        """Add to `found` the keys that differ under each partition's `pending` leaves. `watermarks` are the peer's.
 
-        Keys are spread evenly over the leaves, so the ranges that have been compared show how many more fit in memory.
+        Keys are spread evenly, so the leaves that have been compared show how many more fit in a request and in memory.
         """
         own_watermarks = self._services.watermarks.gc_watermarks
         now_ms = self._services.context.ballots.now_ms()
@@ -243,13 +240,18 @@ class ReplicaComparer:
             if not is_complete:
                 found.incomplete.add(partition)
 
-        while runs and not session.should_stop and len(found.differences) < KEYS_PER_BATCH:
+        count_max = LEAVES if session.has_partition_protocol else RUN_LEAVES
+        runs: deque[tuple[int, int]] = deque()
+        while (runs or pending) and not session.should_stop and len(found.differences) < KEYS_PER_BATCH:
+            rows_per_leaf = rows / leaves if rows else ROWS_PER_LEAF_GUESSED
             group: list[tuple[int, int]] = []
             expected_rows = 0.0
-            while runs and len(group) < (CONCURRENT_RUNS if rows else FIRST_RUNS) and expected_rows < KEYS_PER_BATCH:
+            while (runs or pending) and len(group) < CONCURRENT_RUNS and expected_rows < KEYS_PER_BATCH:
+                runs = runs or deque(leaf_runs(pending.popleft(), rows_per_leaf, count_max))
                 group.append(runs.popleft())
-                expected_rows += group[-1][1] * rows / max(leaves, 1)
+                expected_rows += group[-1][1] * rows_per_leaf
             await for_each_concurrently(group, compare, len(group))
+        found.incomplete.update(min(rest) // LEAVES for rest in pending)
         found.incomplete.update(first // LEAVES for first, _ in runs)
 
     async def _compare_run(self, session: PeerSession, first: int, count: int) -> tuple[list[Difference], int, bool]:
@@ -312,9 +314,9 @@ class ReplicaComparer:
             first = request.first
             last = request.first + request.count - 1
             partitions = [first // LEAVES]
-            if not 1 <= request.count <= RUN_LEAVES or last // LEAVES != partitions[0]:
+            if request.count < 1 or last // LEAVES != partitions[0]:
                 raise ValueError(
-                    f"invalid anti-entropy request: it must cover 1 to {RUN_LEAVES} hash tree leaves of one partition"
+                    f"invalid anti-entropy request: it must cover 1 to {LEAVES} hash tree leaves of one partition"
                 )
         return next(filter(None, map(services.no_replica_reason, partitions)), None) or services.health.read_rejection()
 

@@ -12,6 +12,7 @@ the repair gives both replicas the tokens of both.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import NamedTuple
 
 from kvstore.cluster.replica.hash_trees import LEAVES, digest
@@ -19,9 +20,13 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 
 RUN_LEAVES = 16
-"""The most hash tree leaves that one request compares: about 1,000 keys, given a million keys in 64 partitions."""
+"""The most hash tree leaves that nodes before PARTITION_PROTOCOL compare in one request."""
+RUN_ROWS = 1_000
+"""The approximate number of rows up to which one request compares more than RUN_LEAVES leaves."""
 GAP_LEAVES = 3
 """Two differing hash tree leaves are compared in one request if at most this many equal leaves lie between them."""
+GAP_ROWS = 32
+"""A wider gap is allowed if it has about this many rows or fewer, which cost less than another database query."""
 
 
 class Difference(NamedTuple):
@@ -81,13 +86,15 @@ def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bo
     return row.tombstone or 0 < row.expires_at_ms <= now_ms
 
 
-def leaf_runs(leaves: Iterable[int]) -> list[tuple[int, int]]:
+def leaf_runs(leaves: Iterable[int], rows_per_leaf: float = inf, count_max: int = RUN_LEAVES) -> list[tuple[int, int]]:
     """Group a partition's differing hash tree leaves into (first leaf, count) ranges, one for each request."""
+    gap = max(GAP_LEAVES, GAP_ROWS / rows_per_leaf)
+    length = min(count_max, max(RUN_LEAVES, RUN_ROWS // rows_per_leaf))
     found: list[tuple[int, int]] = []
     for leaf in sorted(leaves):
         if found:
             first, count = found[-1]
-            is_near = leaf - (first + count) <= GAP_LEAVES and leaf - first < RUN_LEAVES
+            is_near = leaf - (first + count) <= gap and leaf - first < length
             if is_near and leaf // LEAVES == first // LEAVES:
                 found[-1] = (first, leaf - first + 1)
                 continue

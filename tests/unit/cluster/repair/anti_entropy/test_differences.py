@@ -83,3 +83,10 @@ def test_tombstone_that_only_one_replica_has_purged_is_awaiting_purge(
 )
 def test_nearby_leaves_are_compared_in_one_run(leaves: list[int], expected: list[tuple[int, int]]) -> None:
     assert leaf_runs(leaves) == expected
+
+
+def test_leaves_with_few_rows_share_a_request_if_the_peer_allows_it() -> None:
+    leaves = range(0, 100, 10)
+    assert leaf_runs(leaves, 1.0, 256) == [(0, 91)]
+    assert leaf_runs(leaves, 1.0, RUN_LEAVES) == [(first, 11) for first in range(0, 100, 20)]
+    assert leaf_runs(leaves, 60.0, 256) == [(leaf, 1) for leaf in leaves]
