@@ -20,6 +20,7 @@ from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
@@ -209,9 +210,13 @@ class NodeComponents(ABC):
         self.forward_handler = ForwardHandler(self.services, self.primary)
 
     def _build_weak_writes(self, hints_bytes_max: int) -> None:
-        self.displaced_writes = DisplacedWrites(self.services, self._on_undelivered_write)
+        self.superseded_writes = SupersededWrites(self.services)
+        self.replica.states.on_weak_overwritten = self.superseded_writes.on_overwritten
+        self.displaced_writes = DisplacedWrites(self.services, self.superseded_writes, self._on_undelivered_write)
         self.hints = HintedHandoff(
             self.services,
+            self.superseded_writes,
+            displace=self.displaced_writes.add_rejected_hint,
             displaced_usage=lambda: (len(self.displaced_writes), self.displaced_writes.size_bytes),
             on_added=self._on_undelivered_write,
             bytes_max=hints_bytes_max,

@@ -37,7 +37,7 @@ class UndeliveredWrites(NamedTuple):
     waiting: int
     oldest_s: float
     superseded: int
-    """How many lost to a newer write from elsewhere before they reached a majority, since the node started."""
+    """How many weak writes this node has seen lose to the other side of a network partition, since it started."""
 
 
 class ClusterNode(NodeComponents):
@@ -74,6 +74,7 @@ class ClusterNode(NodeComponents):
         self._tasks.spawn(self.disk_monitor.run(), "monitor the disk")
         self._tasks.spawn(self.replica.states.cache.key_filter.fill(self._engine), "fill the key filter")
         self._tasks.spawn(self.replica.states.cache.large_values.fill(self._engine), "find the large values")
+        self._tasks.spawn(self.superseded_writes.outages.run(), "record the outages of peers")
         self._tasks.spawn(self.displaced_writes.run(), "re-propose displaced writes")
         self._tasks.spawn(self.hints.run(), "replay hints")
         self.state_loss.start()
@@ -197,12 +198,10 @@ class ClusterNode(NodeComponents):
         return f"the connection to {name} was lost"
 
     def undelivered_writes(self) -> UndeliveredWrites:
-        now_ms = self._clock.wall_ms()
+        now_ms = self.ballots.now_ms()
         stores = self.hints, self.displaced_writes
         oldest_s = max(store.oldest_age_s(now_ms) for store in stores)
-        return UndeliveredWrites(
-            len(self.hints) + len(self.displaced_writes), oldest_s, sum(store.superseded for store in stores)
-        )
+        return UndeliveredWrites(len(self.hints) + len(self.displaced_writes), oldest_s, self.superseded_writes.count)
 
     # -- requests from other nodes -----------------------------------------------------------------------------------
 

@@ -28,12 +28,14 @@ from functools import partial
 
 import structlog
 
+from kvstore.cluster.coordination.outages import POLL_S
 from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.writes.weak_write import is_acknowledged
-from kvstore.cluster.runtime.tasks import call_safely, set_result_once
-from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
+from kvstore.cluster.runtime.tasks import call_safely, poll_until, set_result_once
+from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import HintPage, StorageError
 from kvstore.storage.record import Hint, Record
 
@@ -42,12 +44,11 @@ BYTES_MAX = 256 << 20
 OVERHEAD_BYTES = 512
 """The size that a hint is charged in addition to its key and value, for its database row and its entry in memory."""
 INTERVAL_S = 0.5
-"""How often a node checks whether it can deliver its hints. This is also the delay before a failed delivery is retried.
-"""
-IN_FLIGHT = 64
-"""The limit on hints in flight to one replica, so that hinted handoff does not crowd out client requests."""
-RATE_PER_S = 2_000
-"""The limit on how many hints (stored writes that a replica missed) are sent to one replica per second."""
+"""The delay before a failed delivery is retried, unless the target goes down and returns in that time."""
+IN_FLIGHT = 1_024
+"""The limit on hints in flight to one replica. A distant replica gets this many in each round trip."""
+RATE_PER_S = 5_000
+"""The limit on hints sent to one replica per second, so that hinted handoff does not crowd out client requests."""
 PAGE_BYTES = 4 << 20
 """The limit on the total size of the hints that are loaded into memory at once for delivery to one replica."""
 REPLY_TIMEOUT_S = 5.0
@@ -65,17 +66,15 @@ log = structlog.get_logger()
 class _HintEntry:
     """The in-memory entry of a hint. The hint's key and value are only on disk."""
 
-    __slots__ = ("is_displaced", "is_only_copy", "is_unseen", "partition", "size", "targets", "version")
+    __slots__ = ("is_displaced", "is_only_copy", "partition", "size", "targets", "version")
 
-    def __init__(self, hint: Hint, partition: int, is_unseen: bool) -> None:
+    def __init__(self, hint: Hint, partition: int) -> None:
         self.targets = hint.targets
         self.is_only_copy = hint.is_only_copy
         self.partition = partition
         self.version = hint.record.version
         self.size = stored_size(hint.key, hint.record)
         self.is_displaced = False
-        self.is_unseen = is_unseen
-        """True if no majority has had the write, and it has not been counted as superseded."""
 
 
 class HintedHandoff:
@@ -84,6 +83,8 @@ class HintedHandoff:
     def __init__(
         self,
         services: NodeServices,
+        superseded: SupersededWrites,
+        displace: Callable[[bytes, Record, Callable[[], None]], None],
         displaced_usage: Callable[[], tuple[int, int]],
         on_added: Callable[[int, int], None],
         bytes_max: int,
@@ -91,14 +92,15 @@ class HintedHandoff:
         """Create an empty hint store.
 
         Displaced writes (weak writes that wait to be proposed again) count toward `bytes_max` too. `displaced_usage()`
-        returns their number and total size.
+        returns their number and total size, and `displace(key, record, on_stored)` turns a hint into one.
         """
         self._context = services.context
         self._engine = services.engine
         self._commits = services.commits
         self._tasks = services.tasks
         self._partition_of = services.trees.partition_of
-        self._store_displaced = services.replica.states.store_displaced
+        self._store_displaced = displace
+        self._superseded = superseded
         self._displaced_usage = displaced_usage
         self._topology = services.topology
         self._own_id = services.node_id
@@ -117,8 +119,6 @@ class HintedHandoff:
         """The number of hint deliveries since this node started. A hint counts once for each target."""
         self.dropped = 0
         """The number of hints that were dropped at the size limit, undelivered, since this node started."""
-        self.superseded = 0
-        """The number of hints whose write was superseded from elsewhere before it reached a majority."""
         self.on_added = on_added
         """Called with the partition and version of each new hint, before the hint is on disk."""
 
@@ -178,9 +178,8 @@ class HintedHandoff:
         return fits
 
     def _add(self, number: int, hint: Hint) -> None:
-        topology = self._topology()
-        is_unseen = topology.n - len(hint.targets) < topology.majority
-        entry = self._entries[number] = _HintEntry(hint, self._partition_of(hint.key), is_unseen)
+        entry = self._entries[number] = _HintEntry(hint, self._partition_of(hint.key))
+        self._superseded.outages.note_missed(entry.version, None if hint.is_only_copy else hint.targets)
         self._versions.add(entry.partition, number, entry.version)
         self.size_bytes += entry.size
         if not entry.is_only_copy:
@@ -257,14 +256,24 @@ class HintedHandoff:
                 if waiting and node_id not in self._replaying and self._is_available(node_id):
                     self._replaying.add(node_id)
                     self._tasks.spawn(self._replay(node_id), "replay hints")
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(POLL_S if self._entries else INTERVAL_S)
 
     def _is_available(self, node_id: int) -> bool:
         return node_id == MERGED or self._context.peer_health.is_writable(node_id)
 
     async def _replay(self, node_id: int) -> None:
-        """Make one delivery pass over the hints that are queued for a target."""
-        numbers = deque(sorted(self._waiting[node_id]))
+        """Make one delivery pass over the hints that are queued for a target, and pause if some of them remain."""
+        waiting = self._waiting[node_id]
+        last = max(waiting, default=0)
+        try:
+            await self._deliver_pages(node_id, deque(sorted(waiting)))
+            await poll_until(
+                lambda: next(iter(waiting), last + 1) > last or not self._is_available(node_id), INTERVAL_S, POLL_S
+            )
+        finally:
+            self._replaying.discard(node_id)
+
+    async def _deliver_pages(self, node_id: int, numbers: deque[int]) -> None:
         try:
             while numbers and self._is_available(node_id) and self._displaced_usage()[0] < MERGES_MAX:
                 began_s = self._context.clock.monotonic_s()
@@ -275,8 +284,6 @@ class HintedHandoff:
                 await asyncio.sleep(max(due_s - self._context.clock.monotonic_s(), 0.0))
         except StorageError as error:
             log.error("Cannot read hints from disk; delivery will be retried", error=str(error))
-        finally:
-            self._replaying.discard(node_id)
 
     async def _load_page(self, node_id: int, numbers: deque[int]) -> dict[int, Hint]:
         """Load the next page of hints that a replica still needs from disk, and remove their ids from `numbers`."""
@@ -307,17 +314,18 @@ class HintedHandoff:
             accept = Accept(hint.key, hint.record, NONE, yielding=True)
             handled.append(loop.create_future())
             self._context.transport.send(node_id, accept, partial(self._on_reply, handled[-1], number, hint))
-        _, unanswered = await asyncio.wait(handled, timeout=REPLY_TIMEOUT_S)
-        return not unanswered and any(future.result() for future in handled)
+        replies = asyncio.gather(*handled)
+        deadline_s = loop.time() + REPLY_TIMEOUT_S
+        while not replies.done() and self._is_available(node_id) and loop.time() < deadline_s:
+            await asyncio.wait([replies], timeout=POLL_S)
+        return replies.done() and any(replies.result())
 
     def _on_reply(
         self, handled: asyncio.Future[bool], number: int, hint: Hint, node_id: int, reply: PeerResult
     ) -> None:
         """Handle a target's reply to a hint, even a late one. `handled` becomes False if the delivery failed."""
-        if type(reply) in (Accepted, Refused) and (entry := self._entries.get(number)) is not None and entry.is_unseen:
-            entry.is_unseen = False
-            if type(reply) is Refused:
-                self.superseded += is_superseded_from_elsewhere(entry.version, reply.version, reply.weak)
+        if type(reply) is Refused and (entry := self._entries.get(number)) is not None and entry.is_only_copy:
+            self._superseded.on_rejected(hint.key, entry.version, reply.version)
         is_delivered = type(reply) is Accepted or is_acknowledged(reply, hint.record)
         if is_delivered:
             self._mark_delivered(number, node_id, hint)
@@ -382,11 +390,6 @@ class HintedHandoff:
         heads = [next(iter(waiting)) for waiting in self._waiting.values() if waiting]
         oldest_ms = min((unix_ms_of(self._entries[number].version) for number in heads), default=now_ms)
         return max(now_ms - oldest_ms, 0) / 1000
-
-
-def is_superseded_from_elsewhere(version: int, found_version: int, is_found_weak: bool) -> bool:
-    """Return True if a weak write has lost to a newer write, other than a later weak write through the same node."""
-    return found_version > version and not (is_found_weak and node_id_of(found_version) == node_id_of(version))
 
 
 def stored_size(key: bytes, record: Record) -> int:

@@ -3,6 +3,9 @@
 A node with a wrong wall clock would give wrong timestamps to weak writes and wrong expiry times to keys. It therefore
 rejects writes until its clock is right again, which it detects by itself. Its peers detect the skew too, and reject its
 writes. membership/wall_clocks.py decides which clocks are right.
+
+A node that is cut off keeps taking weak writes when its wall clock steps. It cannot tell whether the step is an error,
+and its ballots do not follow a large step anyway.
 """
 
 from __future__ import annotations
@@ -13,7 +16,8 @@ import structlog
 
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.membership.wall_clocks import ClockAssessment, ClockStatus, WallClocks
+from kvstore.cluster.membership.wall_clocks import ROUNDING_MS, ClockAssessment, ClockStatus, WallClocks
+from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 
@@ -42,10 +46,15 @@ class ClockSkewMonitor:
         self._assessment = ClockAssessment(ClockStatus.UNKNOWN, {}, {})
         self._rejected: dict[int, str] = {}
         self._has_wall_stepped = False
+        self._last_base_ms = self._base_ms()
+        self._stepped_s = clock.monotonic_s()
+        self._heard_since_step: set[int] = set()
 
     def record_sample(self, node_id: int, wall_ms: int, sent_s: float) -> None:
         """Record the wall clock time from a peer's reply to the heartbeat sent at the monotonic time `sent_s`."""
         self._clocks.record_sample(node_id, wall_ms, sent_s, self._clock.monotonic_s())
+        if sent_s >= self._stepped_s:
+            self._heard_since_step.add(node_id)
         self._assess()
 
     def check(self) -> None:
@@ -76,7 +85,14 @@ class ClockSkewMonitor:
 
     def _assess(self) -> None:
         was_skewed = self.is_skewed
-        assessment = self._clocks.assess(self._base_ms(), self._peers())
+        base_ms = self._base_ms()
+        if abs(base_ms - self._last_base_ms) > ROUNDING_MS:
+            self._last_base_ms = base_ms
+            self._stepped_s = self._clock.monotonic_s()
+            self._heard_since_step.clear()
+        assessment = self._clocks.assess(base_ms, self._peers())
+        if assessment.status is ClockStatus.WRONG and not was_skewed and not self._has_majority_replied():
+            assessment = assessment._replace(status=ClockStatus.UNKNOWN)
         self._assessment = assessment
         if self.is_skewed:
             reason = self._describe_own_skew(assessment.differing_ms)
@@ -87,6 +103,11 @@ class ClockSkewMonitor:
             self._health.clear_flag(HealthFlag.BAD_CLOCK)
             log.warning("clock skew resolved: this node's wall clock is right again")
         self._update_rejected_peers(assessment)
+
+    def _has_majority_replied(self) -> bool:
+        """Return True if this node has been in contact with a majority since its wall clock last stepped."""
+        peers = set(self._peers())
+        return 1 + len(peers & self._heard_since_step) >= majority(1 + len(peers))
 
     def _update_rejected_peers(self, assessment: ClockAssessment) -> None:
         before = self._rejected

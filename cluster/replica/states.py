@@ -61,6 +61,8 @@ class KeyStates:
         self._is_eviction_paused = False
         self.on_accepted: OnAccepted = lambda *_: None
         """Is called with the writes that this replica accepts, except for records that recovery restores."""
+        self.on_weak_overwritten: Callable[[bytes, int, Record], None] = lambda *_: None
+        """Is called with the key and version of each weak write that this replica replaces, and with the new record."""
         self.preimage_hooks: list[Callable[[Sequence[tuple[bytes, Record | None, Record | None]]], None]] = []
         """The callbacks of open snapshots. They receive the keys that change, as (key, old record, new record)."""
         self.before_purge: Callable[[Mapping[bytes, int]], Awaitable[None]] | None = None
@@ -88,6 +90,8 @@ class KeyStates:
                 save_preimages(((key, before, state.record),))
             if entry is not None and state.record is not None:
                 self.on_accepted(((key, before, state.record),), ticket)
+            if before is not None and before.weak and state.record is not None:
+                self.on_weak_overwritten(key, before.version, state.record)
             old_digest = digest if digest is not None else digest_of_record(key, before)
             digest = digest_of_record(key, state.record)
             if digest != old_digest:
@@ -127,6 +131,8 @@ class KeyStates:
                 old_digest = digest_of_record(key, before) if entry.digest is None else entry.digest
                 entry.digest = digest = digest_of_record(key, record)
                 digests.append((entry.position, old_digest, digest))
+                if before is not None and before.weak:
+                    self.on_weak_overwritten(key, before.version, record)
                 if decision.displaced is not None:
                     self._write_displaced(key, decision.displaced)
         self._exclude_all_from_purge(states)

@@ -14,9 +14,6 @@ import structlog
 
 from kvstore.server.config.node_config import NodeConfig
 
-KEY_CHARACTERS_MAX = 200
-"""A longer key is truncated in logs. This many characters are enough to recognize a key."""
-
 
 def configure(config: NodeConfig) -> None:
     """Configure structlog for this process, and send the logs of third-party libraries to the same output."""
@@ -57,15 +54,6 @@ class LossyStderr:
         """Flush stderr, ignoring I/O errors."""
         with suppress(OSError):
             sys.stderr.flush()
-
-
-def escape_key(key: bytes) -> str:
-    """Make a key safe for a log or terminal: escape control characters and invalid UTF-8, and truncate a long key."""
-    text = key.decode("utf-8", "backslashreplace")
-    escaped = "".join(
-        character if character.isprintable() else character.encode("unicode_escape").decode() for character in text
-    )
-    return escaped if len(escaped) <= KEY_CHARACTERS_MAX else f"{escaped[:KEY_CHARACTERS_MAX]}… ({len(key)} bytes)"
 
 
 def _renderer(log_format: str) -> structlog.typing.Processor:

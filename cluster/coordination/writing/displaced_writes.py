@@ -14,10 +14,13 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
+from itertools import filterfalse
 
-from kvstore.cluster.coordination.hints import is_superseded_from_elsewhere, stored_size
+from kvstore.cluster.coordination.hints import stored_size
+from kvstore.cluster.coordination.outages import POLL_S
 from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
@@ -30,8 +33,12 @@ INTERVAL_S = 0.5
 """The pause between attempts to re-propose weak writes that replicas rejected or overwrote. Such a write is usually
 superseded by the strong write that competed with it, and the pause gives that strong write time to commit.
 """
-CONCURRENT_MERGES_MAX = 16
-"""The limit on weak writes that are re-proposed at once, so that a large backlog does not crowd out client requests."""
+CONCURRENT_MERGES_MAX = 512
+"""The limit on weak writes that are re-proposed at once. It leaves half of DEFERRED_MERGES_MAX to client requests."""
+CONCURRENT_BYTES_MAX = 4 << 20
+"""The limit on the total size of those writes, so that large values do not fill the connections between nodes."""
+FAILURES_MAX = 16
+"""After this many failures, the remaining writes wait for the next attempt, as the cluster is overloaded or cut off."""
 DEFERRED_MERGES_MAX = 1_024
 """While this many keys are being merged, no more writes are deferred. Clients then wait for the merges, so they cannot
 write faster than the cluster merges.
@@ -49,7 +56,9 @@ class DisplacedWrites:
     background.
     """
 
-    def __init__(self, services: NodeServices, on_added: Callable[[int, int], None]) -> None:
+    def __init__(
+        self, services: NodeServices, superseded: SupersededWrites, on_added: Callable[[int, int], None]
+    ) -> None:
         """`on_added` is called with the partition and version of each write that is added."""
         self._context = services.context
         self._topology = services.topology
@@ -59,13 +68,14 @@ class DisplacedWrites:
         self._records: dict[bytes, dict[int, Record]] = {}
         self.deferred: dict[bytes, Record] = {}
         """The newest deferred write of each key that has one."""
-        self.superseded = 0
-        """The number of deferred writes that a write from elsewhere has superseded, since this node started."""
+        self._superseded = superseded
         self._in_flight = Counter[bytes]()
         """The number of running proposals for each key that has any."""
-        self._retrying: set[bytes] = set()
+        self._retrying: dict[bytes, int] = {}
+        """The size of each key's write that is being re-proposed in the background."""
+        self._retrying_bytes = 0
         self._queue: deque[bytes] = deque()
-        self._failures_left = CONCURRENT_MERGES_MAX
+        self._failures_left = FAILURES_MAX
         self._versions = PendingVersions()
         self._count = 0
         self.size_bytes = 0
@@ -103,6 +113,17 @@ class DisplacedWrites:
         self.add(key, record)
         if node_id_of(record.version) == self._services.node_id:
             self._mark_deferred(key, record)
+            self._superseded.outages.note_missed(record.version)
+
+    def add_rejected_hint(self, key: bytes, record: Record, on_stored: Callable[[], None]) -> None:
+        """Store the write of a hint on disk, and then merge it without a pause, because it has waited already."""
+
+        def on_durable() -> None:
+            on_stored()
+            self._queue.append(key)
+            asyncio.get_running_loop().call_soon(self._start_merges)
+
+        self._services.replica.states.store_displaced(key, record, on_durable)
 
     @property
     def has_merge_capacity(self) -> bool:
@@ -141,18 +162,27 @@ class DisplacedWrites:
 
     async def run(self) -> None:
         """Re-propose the stored weak writes in a loop until cancelled. A slow primary delays only its own keys."""
+        now_s = self._context.clock.monotonic_s
+        writable: set[int] = set()
+        due_s = now_s()
         while True:
-            await asyncio.sleep(INTERVAL_S)
-            self._failures_left = CONCURRENT_MERGES_MAX
-            if not self._queue:
-                self._queue.extend(key for key in self._records if key not in self._in_flight)
-            self._start_merges()
+            await asyncio.sleep(POLL_S if self._records else INTERVAL_S)
+            before, writable = writable, set(filter(self._context.peer_health.is_writable, self._topology().by_node_id))
+            has_node_returned = not writable <= before
+            if has_node_returned or now_s() >= due_s:
+                due_s = now_s() + INTERVAL_S - POLL_S / 2
+                self._failures_left = FAILURES_MAX
+                if has_node_returned or not self._queue:
+                    self._queue = deque(key for key in self._records if key not in self._in_flight)
+                self._start_merges()
 
     def _start_merges(self) -> None:
         """Start re-proposing weak writes, up to the concurrency limit. After too many failures, the rest wait for
         later.
         """
-        while self._queue and self._failures_left > 0 and len(self._retrying) < CONCURRENT_MERGES_MAX:
+        while self._queue and self._failures_left > 0:
+            if len(self._retrying) >= CONCURRENT_MERGES_MAX or self._retrying_bytes >= CONCURRENT_BYTES_MAX:
+                return
             key = self._queue.popleft()
             if key in self._records and key not in self._in_flight:
                 call_safely(self._retry, key)
@@ -161,8 +191,10 @@ class DisplacedWrites:
         """Re-propose the newest of the weak writes that are stored for a key. That write supersedes the older ones."""
         # Move the key to the end, so that keys whose primary does not reply cannot block the others forever.
         records = self._records[key] = self._records.pop(key)
-        self._retrying.add(key)
-        self._merge(key, records[max(records)])
+        record = records[max(records)]
+        self._retrying[key] = stored_size(key, record)
+        self._retrying_bytes += self._retrying[key]
+        self._merge(key, record)
 
     def _merge(self, key: bytes, record: Record, on_merged: OnMerged | None = None) -> None:
         self._propose(key, Merge(record), partial(self._on_merge_outcome, key, record, on_merged))
@@ -178,16 +210,19 @@ class DisplacedWrites:
 
     def _on_merge_outcome(self, key: bytes, record: Record, on_merged: OnMerged | None, outcome: ChangeOutcome) -> None:
         if not isinstance(outcome, WriteOk | ReadBackResult):
+            if self._is_deferred(key, record):
+                down = filterfalse(self._context.transport.is_alive, self._topology().by_node_id)
+                self._superseded.outages.note_missed(record.version, down)
             self._finish(key, None)
             return
         committed = outcome.record if isinstance(outcome, ReadBackResult) else None
+        if committed is not None and self._is_deferred(key, record):
+            self._superseded.on_rejected(key, record.version, committed.value_version)
         # If a majority already had the write, nothing was proposed, and the replica that rejected it still lacks it.
         if (committed is not None and committed.version == record.version) or self._would_vanish(key, record, outcome):
             self._propose(key, FORCED_READ_BACK, partial(self._on_repaired, key, record.version))
             self._finish(key, NONE)
         else:
-            if committed is not None and self._is_deferred(key, record):
-                self.superseded += is_superseded_from_elsewhere(record.version, committed.value_version, committed.weak)
             self._finish(key, record.version)
         if on_merged is not None and isinstance(outcome, WriteOk):
             on_merged(outcome)
@@ -215,7 +250,7 @@ class DisplacedWrites:
         self._in_flight[key] -= 1
         if not self._in_flight[key]:
             del self._in_flight[key]
-            self._retrying.discard(key)
+            self._retrying_bytes -= self._retrying.pop(key, 0)
             if self._queue:  # Defer the next merges, because this callback may run before submit() returns.
                 asyncio.get_running_loop().call_soon(self._start_merges)
 

@@ -243,7 +243,7 @@ class ClusterMetrics:
         )
         counter(
             "kvstore_superseded_writes",
-            "The number of this node's weak writes that lost to a newer write from elsewhere while they waited.",
+            "The number of weak writes that lost to a write from the other side of a network partition.",
             lambda: cluster.undelivered_writes().superseded,
         )
         counter(

@@ -70,6 +70,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedNode]:
 
 
 def is_unverified(response: HttpResponse) -> bool:
+    assert b"root token" not in response.body
     return response.status == 503 and b"cannot verify tokens" in response.body and b"--offline" in response.body
 
 

@@ -49,7 +49,7 @@ HOW_TO_AUTHENTICATE = (
 TOKENS_UNCONFIRMED = "this node cannot verify tokens, because it cannot reach a majority of the nodes that store them"
 CREATE_OFFLINE = "A token that is created with `--offline` keeps working for weak and eventual requests."
 OFFLINE_TIME_OVER = "The `--offline` time of this token has passed since the node last read the tokens."
-OFFLINE_IS_WEAK_ONLY = "The `--offline` time of this token applies only to weak and eventual requests."
+OFFLINE_IS_WEAK_ONLY = "Until then, this `--offline` token works here only for weak and eventual requests."
 
 _CachedAuthorization = tuple[Caller, tuple[str, ...], int, float, int]
 """A cached permission check, reused for key reads or writes with the same headers. Without it a GET is 5 % slower.
@@ -361,8 +361,8 @@ class AccessControl:
         self.failures["unconfirmed"] += 1
         return Problem(
             "quorum-unavailable",
-            f"Quorum unavailable: {TOKENS_UNCONFIRMED}. Nothing was done. Try another node, or use the root token, "
-            f"which works without a majority. {advice}",
+            f"Quorum unavailable: {TOKENS_UNCONFIRMED}. Nothing was done. "
+            f"Try a node that reaches a majority, or wait until this one does. {advice}",
         )
 
     def _invalid_token(self, context: AuthContext, metric_reason: str, explanation: str) -> InvalidToken:

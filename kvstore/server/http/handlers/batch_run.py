@@ -27,7 +27,7 @@ from kvstore.api.paths import value_fields
 from kvstore.api.size_limits import check_sent
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.cluster.model.keys import KEY_BYTES_MAX, escape_key
 from kvstore.cluster.model.requests import (
     NodeOverloaded,
     ReadOk,
@@ -48,7 +48,6 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.failures import key_problem
 from kvstore.server.http.responses.problems import Problem, ProblemField, overloaded, problem_document
-from kvstore.server.logs import escape_key
 from kvstore.storage.ballot import version_text
 
 RESPONSE_BYTES_MAX = BATCH_BYTES_MAX

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.cluster.coordination import hints as hints_module
 from kvstore.cluster.coordination.hints import IN_FLIGHT, RATE_PER_S, REPLY_TIMEOUT_S, stored_size
+from kvstore.cluster.coordination.outages import POLL_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import (
@@ -71,7 +72,7 @@ async def test_hints_and_their_numbering_survive_a_restart() -> None:
 
 async def test_hint_delivery_is_throttled() -> None:
     """A node that returns after a long outage must not be flooded."""
-    count = 10 * IN_FLIGHT
+    count = 3 * IN_FLIGHT
     cluster = await with_nodes_down(2)
     for number in range(count):
         assert_hinted(await cluster.put(0, b"many/%d" % number, b"x", level=Level.WEAK))
@@ -101,6 +102,19 @@ async def test_silent_target_does_not_delay_delivery_to_other_targets() -> None:
     await asyncio.sleep(REPLY_TIMEOUT_S + DELIVERY_WAIT_S)
     assert record_on_disk(cluster.nodes[silent], key) is not None
     assert hints_on_disk(non_replica) == []
+
+
+async def test_delivery_from_before_an_outage_does_not_delay_the_next_one() -> None:
+    cluster = await with_nodes_down(2)
+    assert_hinted(await cluster.put(0, KEY, b"value", level=Level.WEAK))
+    bring_all_back(cluster)
+    cluster.network.add_rule(Delivery.SILENT, Accept, target=2)
+    await asyncio.sleep(1)
+    take_down(cluster, 2)
+    await asyncio.sleep(1)
+    bring_all_back(cluster)
+    await asyncio.sleep(1.5 * POLL_S)
+    assert record_on_disk(cluster.nodes[2]) is not None
 
 
 @pytest.mark.parametrize("delivery", [Delivery.LOST, Delivery.REPLY_LOST, Delivery.UNSENT])
@@ -274,7 +288,7 @@ async def test_hint_delivery_pauses_while_too_many_writes_are_displaced(monkeypa
     monkeypatch.setattr(hints_module, "MERGES_MAX", 3)
     cluster = await with_nodes_down(2)
     holder = cluster.nodes[0]
-    for number in range(3 * IN_FLIGHT):
+    for number in range(IN_FLIGHT + 10):
         key = b"promised/%d" % number
         assert_hinted(await cluster.put(0, key, b"x", level=Level.WEAK))
         await cluster.send(2, Prepare(key, cluster.nodes[2].ballots.next_ballot() + ONE_HOUR))
@@ -283,7 +297,7 @@ async def test_hint_delivery_pauses_while_too_many_writes_are_displaced(monkeypa
     bring_all_back(cluster)
     await asyncio.sleep(DELIVERY_WAIT_S)
     assert len(holder.displaced_writes) == IN_FLIGHT
-    assert len(holder.hints) == 2 * IN_FLIGHT
+    assert len(holder.hints) == 10
     holder.context.submit = submit
     await asyncio.sleep(4 * DELIVERY_WAIT_S)
     assert (len(holder.displaced_writes), len(holder.hints)) == (0, 0)

@@ -29,6 +29,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Unhealthy,
 )
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster
@@ -146,6 +147,36 @@ async def test_isolated_node_does_not_flag_its_clock() -> None:
     cluster.network.add_rule(Delivery.UNSENT, target=2)
     await wait_for_heartbeats()
     assert all(not node.health.flags & HealthFlag.BAD_CLOCK for node in cluster.nodes)
+
+
+@pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS])
+@pytest.mark.parametrize("step_after_s", [0, 15])
+@pytest.mark.parametrize("is_corrected_first", [True, False])
+async def test_cut_off_node_takes_weak_writes_after_its_clock_steps(
+    step_ms: int, step_after_s: int, is_corrected_first: bool
+) -> None:
+    cluster = await form_cluster()
+    await wait_for_heartbeats()
+    node = cluster.nodes[0]
+    cluster.network.cut_off(0)
+    await asyncio.sleep(step_after_s)
+    node.clock.wall_step_ms = step_ms
+    for number in range(20):
+        assert isinstance(await cluster.put(0, KEY, b"%d" % number, level=Level.WEAK), WriteOk)
+        await asyncio.sleep(0.1)
+    if not is_corrected_first:
+        cluster.network.heal()
+        await wait_for_heartbeats()
+        assert node.health.flags == HealthFlag.BAD_CLOCK
+    node.clock.wall_step_ms = 0
+    cluster.network.heal()
+    await wait_for_heartbeats()
+    assert not node.health.flags
+    await poll_until(lambda: not node.undelivered_writes().waiting, 1.0)
+    assert cluster.values_on_disk(KEY) == [b"19"] * 3
+    assert isinstance(await cluster.put(1, KEY, b"later", level=Level.WEAK, needed=3), WriteOk)
+    assert cluster.values_on_disk(KEY) == [b"later"] * 3
+    assert isinstance(await cluster.put(0, KEY, b"strong"), WriteOk)
 
 
 async def test_peers_reject_writes_from_a_node_that_has_not_noticed_its_bad_clock() -> None:

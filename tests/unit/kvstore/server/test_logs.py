@@ -10,11 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.server.logs import KEY_CHARACTERS_MAX, escape_key
+from kvstore.cluster.model.keys import KEY_CHARACTERS_MAX, escape_key
 
 SCRIPT = """
 import logging, structlog
 from pathlib import Path
+from kvstore.cluster.model.keys import escape_key
 from kvstore.server import logs
 from kvstore.server.config.node_config import HostPort, NodeConfig
 config = NodeConfig(name="n1", data=Path("d"), http=HostPort("localhost", 1), peer=HostPort("localhost", 2), members=(),
@@ -22,7 +23,7 @@ config = NodeConfig(name="n1", data=Path("d"), http=HostPort("localhost", 1), pe
 logs.configure(config)
 log = structlog.get_logger()
 log.debug("quiet")
-log.info("started", config=str(config), key=logs.escape_key(b"a\\n{{}}"))
+log.info("started", config=str(config), key=escape_key(b"a\\n{{}}"))
 logging.getLogger("aiohttp.server").warning("from a library")
 def divide(token):
     return 1 / 0

@@ -6,7 +6,12 @@ import asyncio
 
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.hints import stored_size
-from kvstore.cluster.coordination.writing.displaced_writes import CONCURRENT_MERGES_MAX, INTERVAL_S, MERGE_TIMEOUT_S
+from kvstore.cluster.coordination.writing.displaced_writes import (
+    CONCURRENT_MERGES_MAX,
+    FAILURES_MAX,
+    INTERVAL_S,
+    MERGE_TIMEOUT_S,
+)
 from kvstore.cluster.model.requests import ReadOk, TimedOut, WriteOk
 from kvstore.cluster.protocol.messages.replication import Accept, Change, Prepare, ReadRecord
 from kvstore.storage.record import Record
@@ -58,7 +63,8 @@ async def test_merge_that_times_out_in_the_queue_breaks_neither_its_key_nor_othe
 async def test_silent_primary_delays_only_the_merges_of_its_own_keys() -> None:
     cluster = await form_cluster(4)
     paused = 3
-    blocked = [key for key in MANY_KEYS if cluster.topology.replicas_of(key)[0] == paused][: 2 * CONCURRENT_MERGES_MAX]
+    keys = (b"%d" % number for number in range(8 * CONCURRENT_MERGES_MAX))
+    blocked = [key for key in keys if cluster.topology.replicas_of(key)[0] == paused][: 2 * CONCURRENT_MERGES_MAX]
     unaffected = [key for key in MANY_KEYS if paused not in cluster.topology.replicas_of(key)][:5]
     cluster.network.add_rule(Delivery.SILENT, target=paused)
     for key in blocked + unaffected:
@@ -101,7 +107,7 @@ async def test_merge_whose_submit_raises_is_retried() -> None:
 
 async def test_merges_run_back_to_back_at_the_concurrency_limit() -> None:
     cluster = await form_cluster()
-    keys = MANY_KEYS[: 20 * CONCURRENT_MERGES_MAX]
+    keys = [b"%d" % number for number in range(4 * CONCURRENT_MERGES_MAX)]
     merges = SubmitCounter(cluster.nodes[1].context)
     await asyncio.gather(*(store_displaced_write(cluster, 1, key, b"kept") for key in keys))
     await asyncio.sleep(3 * INTERVAL_S)
@@ -115,12 +121,12 @@ async def test_merges_pause_between_attempts_without_a_quorum() -> None:
     cluster.network.cut_off(0)
     cluster.network.cut_off(2)
     merges = SubmitCounter(cluster.nodes[1].context)
-    for key in MANY_KEYS[: 20 * CONCURRENT_MERGES_MAX]:
+    for key in MANY_KEYS[: 20 * FAILURES_MAX]:
         await store_displaced_write(cluster, 1, key, b"kept")
     merges.started = 0
     await asyncio.sleep(4 * INTERVAL_S)
-    assert CONCURRENT_MERGES_MAX < merges.started <= 5 * CONCURRENT_MERGES_MAX
-    assert len(cluster.nodes[1].displaced_writes) == 20 * CONCURRENT_MERGES_MAX
+    assert FAILURES_MAX < merges.started <= 5 * FAILURES_MAX
+    assert len(cluster.nodes[1].displaced_writes) == 20 * FAILURES_MAX
 
 
 async def test_merge_reaches_the_rejecting_replica_even_if_a_majority_has_the_write() -> None:
