@@ -32,16 +32,17 @@ from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
+from kvstore.cluster.link.relay import RelayingTransport
 from kvstore.cluster.link.span_recorder import WaitRecorder
-from kvstore.cluster.link.transport import Transport
+from kvstore.cluster.link.transport import DirectTransport
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.health import NodeHealth, PeerHealth
+from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
-from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, PreparedBallots
+from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.rebalancing.rebalancer import Rebalancer
 from kvstore.cluster.rebalancing.throttle import BYTES_PER_S, Throttle
@@ -90,7 +91,7 @@ class NodeComponents(ABC):
         topology: Callable[[], Topology],
         engine: StorageEngine,
         commits: GroupCommit,
-        transport: Transport,
+        transport: DirectTransport,
         clock: Clock,
         random: Random,
         tasks: Tasks,
@@ -136,7 +137,6 @@ class NodeComponents(ABC):
         self._topology = topology
         self._engine = engine
         self._commits = commits
-        self._transport = transport
         self._clock = clock
         self._tasks = tasks
         self._switch_topology = switch_topology
@@ -145,6 +145,9 @@ class NodeComponents(ABC):
         """The monotonic time at which this node last saw a majority of replicas. The value starts as infinity, so that
         a node that has never seen a majority does not consider itself cut off.
         """
+        self.health = NodeHealth(self._on_healthy)
+        self.transport = RelayingTransport(transport, node_id, topology, clock, random, self.health, self._on_replies)
+        self.peer_health = self.transport.peer_health
         self._build_replica(cache_bytes_max)
         self._build_context(random, recorder or WaitRecorder())
         self._build_primary()
@@ -170,8 +173,6 @@ class NodeComponents(ABC):
         ceiling_ms = int(self._engine.metadata.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(self._clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
         self.ballots.skew_max_ms = int(2000 * self._clock_offset_max_s)
-        self.health = NodeHealth(self._on_healthy)
-        self.peer_health = PeerHealth(self._transport.is_alive, self.node_id, self.health)
         self.trees = HashTrees(self._topology().partitions, self._engine.leaves)
         self._engine.expect_range_slices(slices_of_digests(self._topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self._engine.metadata)
@@ -180,7 +181,7 @@ class NodeComponents(ABC):
 
     def _build_context(self, random: Random, recorder: WaitRecorder) -> None:
         epoch = self._topology().epoch
-        self.context = ProtocolContext(self._transport, self.ballots, self._clock, random, self.peer_health, epoch)
+        self.context = ProtocolContext(self.transport, self.ballots, self._clock, random, self.peer_health, epoch)
         self.services = NodeServices(
             self.context,
             self.replica,
@@ -196,6 +197,8 @@ class NodeComponents(ABC):
         self.tracer = Tracer(self.services, recorder)
 
     def _build_primary(self) -> None:
+        self._ballot_expiry = BallotExpiry(self._clock.monotonic_s, self.ballots.ballot_at_age)
+        self._ballot_expiry.set_members(self._topology().by_node_id)
         self.prepared = PreparedBallots(self.replica.peek, self._prepared_expired_up_to)
         self._contention = ContentionTracker(self.node_id, self._clock.monotonic_s, self.replica.weak_accepts)
         self._unprepared_puts = UnpreparedPuts(self.ballots, self.node_id, self._clock_offset_max_s)
@@ -283,7 +286,15 @@ class NodeComponents(ABC):
         self.marks = RangeMarks(services)
         self.snapshots = SnapshotService(services)
         self.restore_status = RestoreStatus(services)
-        self.heartbeats = Heartbeats(services, self.state_loss, self.clock_monitor, self.restore_status)
+        self.heartbeats = Heartbeats(
+            services,
+            self.state_loss,
+            self.clock_monitor,
+            self.restore_status,
+            self.transport.links,
+            self.weak_writer.minority_writes,
+            self._ballot_expiry,
+        )
         self.restorer = BackupRestorer(
             services, self.locks.registers, self.page, self.restore_status, self.heartbeats.flush
         )
@@ -326,6 +337,9 @@ class NodeComponents(ABC):
         ticket = self._commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
         self._commits.on_durable(ticket, on_durable)
 
+    def _on_replies(self, node_id: int, boot: int, commit_sequence: int) -> None:
+        self.state_loss.peers.note_commit_sequence(node_id, boot, commit_sequence)
+
     def _on_displaced(self, key: bytes, record: Record) -> None:
         self.displaced_writes.add(key, record)
 
@@ -355,7 +369,7 @@ class NodeComponents(ABC):
     def _prepared_expired_up_to(self) -> int:
         """Return the age limit for prepared ballots, as the highest expired ballot."""
         self._check_isolation()
-        return self.ballots.ballot_at_age(PREPARED_MS_MAX)
+        return self._ballot_expiry.expired_up_to()
 
     def _check_isolation(self) -> None:
         """Discard the prepared ballots if this node was out of contact long enough to be replaced as primary."""

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, get_args
 
 from kvstore.cluster.assembly import NodeComponents
+from kvstore.cluster.link.relay_handler import RelayHandler
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.model.stats import StatsSample
@@ -14,6 +15,7 @@ from kvstore.cluster.protocol.messages.locks import LockPeerRequest
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies
 from kvstore.cluster.protocol.messages.ranges import ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, ProgressRequest, StreamRequest
+from kvstore.cluster.protocol.messages.relays import Relay
 from kvstore.cluster.protocol.messages.repair import (
     CompareEntries,
     CompareLeaves,
@@ -82,6 +84,14 @@ class RequestDispatcher:
         self._locks = node.locks
         self._sizes = node.sizes
         self._collect_stats: Callable[[bool], Awaitable[StatsSample]] | None = None
+        relays = RelayHandler(
+            node.node_id,
+            node.transport,
+            self._topology,
+            self.dispatch,
+            node.clock_monitor.rejection_reason,
+            node.state_loss.commit_position,
+        )
         routes: list[tuple[Any, Handler]] = [
             (DigestRead, self._handle_digest_read),
             (AcceptMany, _inline(node.replica.handle_accepts)),
@@ -91,6 +101,7 @@ class RequestDispatcher:
             (Scan | ReadRange, self._in_task(self._scan, "scan")),
             (UnderEpoch, self._handle_earlier_epoch),
             (Heartbeat, _inline(node.heartbeats.handle)),
+            (Relay, relays.handle),
             (LockPeerRequest, self._handle_lock_request),
             (IsTxnRunning, _inline(node.transactions.handle)),
             (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.handle, "serve a peer's watch request")),

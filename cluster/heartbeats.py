@@ -2,7 +2,8 @@
 
 A heartbeat and its reply carry the node's health flags (membership/health.py), its wall clock (monitors/clock_skew.py),
 the progress of its data directory, from which peers detect state loss (recovery/state_loss.py), and whether a restore
-is unfinished (snapshots/restore_status.py).
+is unfinished (snapshots/restore_status.py). A reply also reports the node's missing links (membership/links.py), and
+its weak writes that no majority has yet (coordination/writing/minority_writes.py).
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ from functools import partial
 from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.membership.links import LinkReports
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import PeerResult, Respond
+from kvstore.cluster.protocol.prepared import BallotExpiry
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
@@ -45,7 +49,13 @@ class Heartbeats:
         state_loss: StateLossDetector,
         clock_monitor: ClockSkewMonitor,
         restore: RestoreStatus,
+        links: LinkReports,
+        minority_writes: MinorityWrites,
+        ballot_expiry: BallotExpiry,
     ) -> None:
+        self._links = links
+        self._minority_writes = minority_writes
+        self._ballot_expiry = ballot_expiry
         self._restore = restore
         self._services = services
         self._state_loss = state_loss
@@ -68,11 +78,17 @@ class Heartbeats:
         rounds = 0
         while True:
             before_each()
+            self._check_own_writes()
             self.send_to_all()
             self._clock_monitor.check()
             rounds += 1
             is_starting = self._services.health.flags & HealthFlag.UNVERIFIED and rounds < STARTUP_HEARTBEATS
             await asyncio.sleep(STARTUP_INTERVAL_S if is_starting else HEARTBEAT_INTERVAL_S)
+
+    def _check_own_writes(self) -> None:
+        wait_ms = self._minority_writes.longest_wait_ms()
+        self._ballot_expiry.note_report(self._services.node_id, self._clock.monotonic_s(), wait_ms)
+        self._minority_writes.store_overdue()
 
     def send_to_all(self) -> None:
         heartbeat = self._new_heartbeat()
@@ -124,6 +140,8 @@ class Heartbeats:
             LATEST_PROTOCOL,
             self._restore.state,
             self._ballots.floor_ms,
+            self._minority_writes.longest_wait_ms(),
+            self._links.missing_at(self._services.node_id),
         )
         respond(token, reply)
 
@@ -139,6 +157,9 @@ class Heartbeats:
             self._update_peer(node_id, reply.protocol)
             self._restore.merge(reply.restore_state)
             self._ballots.catch_up(reply.expired_until_ms)
+            self._links.record(node_id, reply.missing_links)
+            if reply.minority_wait_ms is not None:
+                self._ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)
             self._state_loss.on_heartbeat_reply(node_id, reply, sent_s, boot)
 
     def _update_peer(self, node_id: int, protocol: int) -> None:

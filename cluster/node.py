@@ -19,6 +19,7 @@ from kvstore.cluster.coordination.driver import BUDGET_SHARE
 from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
 from kvstore.cluster.dispatch import Handler, RequestDispatcher
 from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.membership.links import BrokenLink
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
@@ -68,6 +69,7 @@ class ClusterNode(NodeComponents):
         for (key, _), record in (await self._engine.displaced_writes()).items():
             self.displaced_writes.add_stored(key, record)
         await self.hints.load()
+        await asyncio.sleep(self.ballots.restart_delay_s())
 
     async def start(self) -> None:
         """Start the node's background tasks, such as heartbeats, hinted handoff and anti-entropy."""
@@ -82,6 +84,7 @@ class ClusterNode(NodeComponents):
         self._tasks.spawn(self.tombstone_gc.run(), "collect tombstones")
         self._tasks.spawn(self.locks.manager.run(), "expire lock leases")
         self._tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
+        self._tasks.spawn(self.transport.run(), "find routes around broken links")
         self._tasks.spawn(self.rebalancer.run(), "run membership changes")
         self._tasks.spawn(self.transactions.run(), "finish abandoned transactions")
         self._tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
@@ -117,6 +120,7 @@ class ClusterNode(NodeComponents):
         self.context.epoch = topology.epoch
         self._engine.expect_range_slices(slices_of_digests(topology))
         self._unprepared_puts.topology_changed()
+        self._ballot_expiry.set_members(topology.by_node_id)
         move = topology.last_change
         log.info(
             "Switched to a new topology epoch",
@@ -172,9 +176,9 @@ class ClusterNode(NodeComponents):
         A replica that seems to be down is not asked, and its entry is None.
         """
         node_ids = self._topology().replicas_of(key)
-        alive = list(filter(self._transport.is_alive, node_ids))
+        alive = list(filter(self.transport.is_alive, node_ids))
         read = ReadRecord(key, value=False)
-        return dict.fromkeys(node_ids) | await broadcast(self._transport, dict.fromkeys(alive, read), timeout_s)
+        return dict.fromkeys(node_ids) | await broadcast(self.transport, dict.fromkeys(alive, read), timeout_s)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Have one replica run anti-entropy for a partition now. Return its report, or the reason for a failure."""
@@ -184,7 +188,7 @@ class ClusterNode(NodeComponents):
             return "no replica of this partition is reachable and healthy"
         replied: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
         request = RepairPartition(partition, int(timeout_s * BUDGET_SHARE * 1000))
-        self._transport.send(node_id, request, lambda _, reply: set_result_once(replied, reply))
+        self.transport.send(node_id, request, lambda _, reply: set_result_once(replied, reply))
         name = topology.by_node_id[node_id].name
         try:
             async with asyncio.timeout(timeout_s):
@@ -202,6 +206,13 @@ class ClusterNode(NodeComponents):
         stores = self.hints, self.displaced_writes
         oldest_s = max(store.oldest_age_s(now_ms) for store in stores)
         return UndeliveredWrites(len(self.hints) + len(self.displaced_writes), oldest_s, self.superseded_writes.count)
+
+    def broken_links(self) -> list[BrokenLink]:
+        """Return the broken links of this node and of the members that it reaches."""
+        members = self._topology().by_node_id
+        return [
+            link for link in self.transport.links.broken if all(node in members for node in link if node is not None)
+        ]
 
     # -- requests from other nodes -----------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from functools import partial
 from random import Random
 from typing import Any, assert_never
 
+from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import Topology
@@ -191,6 +192,8 @@ class ProtocolDriver(HasDeadline):
         self._round: _Round | None = None
         self.on_accepted: Callable[[int], None] | None = None
         """Called with the id of each replica that grants the accept for which the algorithm is waiting."""
+        self.on_late_reply: OnReply | None = None
+        """Called with each reply that arrives after the algorithm has stopped waiting for it."""
 
     def start(self) -> None:
         """Register the read or write with the deadline timer, and start its algorithm."""
@@ -233,9 +236,15 @@ class ProtocolDriver(HasDeadline):
         if round_ is None:
             return
         enough = round_.quorum.result is VoteResult.ACHIEVED
-        if round_.step.hedge or (round_.step.linger and enough):
+        if round_.step.hedge or (round_.step.linger and enough) or self._waits_in_vain(round_):
             self._wait_s *= 2
             self.advance(round_.replies)
+
+    def _waits_in_vain(self, round_: _Round) -> bool:
+        """Return True if a replica has refused and the missing ones seem to be down. A new attempt is faster."""
+        missing = set(round_.step.node_ids or self._node_ids).difference(node_id for node_id, _ in round_.replies)
+        is_refused = any(type(reply) is Refused for _, reply in round_.replies)
+        return is_refused and all(map(self._context.transport.is_quiet, missing))
 
     def _send(self, step: SendRequest) -> None:
         context = self._context
@@ -288,6 +297,8 @@ class _Round:
         if type(reply) is Refused:  # The ballot clock absorbs ballots from late replies too.
             self.driver._context.ballots.absorb(reply.highest)
         if self.driver._round is not self:
+            if self.driver.on_late_reply is not None:
+                self.driver.on_late_reply(node_id, reply)
             return
         self.replies.append((node_id, reply))
         if self.driver.on_accepted is not None and type(reply) is Accepted:
@@ -295,6 +306,8 @@ class _Round:
         is_granted = type(reply) is self.reply_type if self.grants is None else self.grants(reply)
         result = self.quorum.add(is_granted, node_id)
         if result is VoteResult.PENDING:
+            if type(reply) is Refused and not (self.step.hedge or self.step.linger):
+                self.driver.slow_after_s = float("-inf")
             return
         waits = self.step.linger if result is VoteResult.ACHIEVED else self.step.wait_for_all
         if waits and self.quorum.outstanding:

@@ -22,6 +22,7 @@ from kvstore.cluster.model.intents import AllowExpiry, CommitOrAbort, ResolveInt
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages.rebalancing import FetchStatesReply
+from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     DigestRead,
@@ -101,6 +102,8 @@ _encoder = msgspec.msgpack.Encoder()
 encode = _encoder.encode
 decode_requests = msgspec.msgpack.Decoder(RequestFrame).decode
 decode_replies = msgspec.msgpack.Decoder(ReplyFrame).decode
+decode_request: Callable[[bytes], PeerRequest] = msgspec.msgpack.Decoder(PeerRequest).decode
+decode_reply: Callable[[bytes], PeerReply] = msgspec.msgpack.Decoder(PeerReply).decode
 
 
 def estimate_size(message: PeerRequest | PeerReply) -> int:
@@ -144,6 +147,8 @@ _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
     WrongEpoch: lambda reply: len(reply.topology),
     UnderEpoch: lambda wrapper: estimate_size(wrapper.request),
     FetchStatesReply: lambda fetched: len(fetched.states),
+    Relay: lambda relay: len(relay.request),
+    RelayedReply: lambda relayed: len(relayed.reply),
 }
 """For each message type that can be large, a function that estimates its size beyond MESSAGE_OVERHEAD_BYTES."""
 

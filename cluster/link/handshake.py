@@ -44,6 +44,10 @@ TLS_UNEXPECTED = "TLS mismatch: the caller uses TLS, but this node's peer port d
 NONCE_BYTES = 16
 HANDSHAKE_TIMEOUT_S = 5.0
 """A peer connection is closed if its handshake has not finished within this time."""
+PADDING = bytes(1_500)
+"""Makes each side of the handshake send a full packet. A link that drops those, as after a wrong MTU, then stays down
+instead of stalling at every large value.
+"""
 HTTP_METHODS = (b"GET ", b"HEAD ", b"PUT ", b"POST ", b"DELETE ", b"PATCH ", b"OPTIONS ")
 """The prefixes that reveal an HTTP request on the peer port. As a frame length, each is far above the limit."""
 _BOM_ENCODINGS = ("utf-8-sig", "utf-16", "utf-32")
@@ -104,10 +108,13 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The connecting node's own peer address. If the listening node's topology is older, it fetches the new one from
     there.
     """
+    padding: bytes = PADDING
 
 
 class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The last message of a successful handshake. The dialling node may send requests after receiving it."""
+
+    padding: bytes = PADDING
 
 
 OTHER_CLUSTER_CODE = "other-cluster"

@@ -30,6 +30,13 @@ to that callback.
 """
 
 
+def serves_epoch(topology: Topology, epoch: int, fingerprint: int, request: PeerRequest) -> bool:
+    """Return True if a node with `topology` may serve a request that was sent under this epoch and fingerprint."""
+    if epoch == topology.epoch:
+        return fingerprint == topology.fingerprint
+    return topology.serves(epoch) and allows_previous_epoch(request)
+
+
 def _reject_discovery(cluster: str, candidate: Member | None) -> HandshakeRejected:
     return HandshakeRejected("Discovery is not supported by this node")
 
@@ -90,11 +97,7 @@ class LocalNode:
         has_sent_topology = False
         for number, request in requests.items:
             topology = self.topology()
-            if requests.epoch == topology.epoch:
-                is_served = requests.fingerprint == topology.fingerprint
-            else:
-                is_served = topology.serves(requests.epoch) and allows_previous_epoch(request)
-            if not is_served:
+            if not serves_epoch(topology, requests.epoch, requests.fingerprint, request):
                 respond(number, WrongEpoch(topology.epoch, b"" if has_sent_topology else encode_topology(topology)))
                 has_sent_topology = True
             elif reason is not None and not is_safe_with_bad_clock(request):

@@ -39,6 +39,10 @@ IN_FLIGHT_MAX = 20_000
 """The most requests that may await a reply from one peer. Further requests are not sent, as they would only queue."""
 SILENCE_S_MAX = 10.0
 """An outgoing connection is closed after this long without data. A live peer answers several heartbeats a second."""
+STALLED_AFTER_S = 2.0
+"""After this long without data, a node tries a new connection. TCP doubles its pause after each lost packet, so the old
+one can stay silent for seconds after the network has returned.
+"""
 RETRY_S_MIN = 0.05
 """The first delay before reconnecting to a peer. The delay doubles after each attempt, and has jitter."""
 RETRY_S_MAX = 1.0
@@ -124,6 +128,10 @@ class PeerDialler:
         """Skip the rest of the delay before the next attempt to connect."""
         self._wake.set()
 
+    def disconnect(self, reason: str) -> None:
+        if self._connection is not None:
+            self._connection.fail(reason)
+
     def reconnect_to(self, identity: NodeIdentity) -> None:
         """Connect to the process that now runs at the peer's address, and drop a connection to any earlier process."""
         if self._connection is not None and not identity.is_same_process(self._connection.identity):
@@ -179,7 +187,9 @@ class PeerDialler:
             while (reason := await self._poll_for_close(connection)) is None:
                 if isinstance(connection.transport, TlsLayer) and connection.transport.is_outdated:
                     connection = await self._renew_connection(connection)
-                    self._connection = connection
+                elif self._local.clock.monotonic_s() - connection.heard_s > STALLED_AFTER_S:
+                    connection = await self._replace_stalled(connection)
+                self._connection = connection
             return reason
         except asyncio.CancelledError:
             connection.fail(_STOPPING)
@@ -214,10 +224,22 @@ class PeerDialler:
 
         Return the reason why the connection ended, or None if it is still open.
         """
-        await asyncio.wait([connection.ended], timeout=SILENCE_S_MAX / 10)
+        stalls_in_s = connection.heard_s + STALLED_AFTER_S - self._local.clock.monotonic_s()
+        await asyncio.wait([connection.ended], timeout=min(max(stalls_in_s, 2 * RETRY_S_MIN), SILENCE_S_MAX / 10))
         if self._local.clock.monotonic_s() - connection.heard_s > SILENCE_S_MAX:
             connection.fail(f"Timeout: nothing was received from the peer for {SILENCE_S_MAX:.0f} s")
         return connection.ended.result() if connection.ended.done() else None
+
+    async def _replace_stalled(self, old: _OutgoingConnection) -> _OutgoingConnection:
+        """Return a new connection if the peer replies on it while `old` stays silent, and otherwise `old`."""
+        heard_s = old.heard_s
+        new = _OutgoingConnection(self)
+        remaining_s = heard_s + SILENCE_S_MAX - self._local.clock.monotonic_s()
+        if await self._handshake(new, min(HANDSHAKE_TIMEOUT_S, remaining_s)) is not None:
+            return old
+        kept, closed = (old, new) if old.is_ready and old.heard_s > heard_s else (new, old)
+        closed.fail(_REPLACED)
+        return kept
 
     async def _renew_connection(self, old: _OutgoingConnection) -> _OutgoingConnection:
         """Return a new connection that uses the current TLS certificates, or `old` if the handshake fails.

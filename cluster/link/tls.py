@@ -19,6 +19,8 @@ from typing import Any, Protocol, cast
 from kvstore.cluster.link.tls_failures import HANDSHAKE_ABORTED, HTTP_PORT, NO_TLS, TlsFailure, classify_error
 from kvstore.cluster.runtime.tasks import set_result_once
 
+CONNECT_TIMEOUT_S = 2.0
+"""The timeout of TCP's handshake. A new attempt finds a network that has returned sooner than TCP's own retries do."""
 TLS_FIRST_BYTES = (b"\x16", b"\x15")
 """The first byte of a TLS handshake record and of a TLS alert. Neither HTTP nor a peer handshake starts with them."""
 RECORD_BYTES = 16_384
@@ -74,11 +76,10 @@ async def connect(protocol: asyncio.Protocol, addresses: Sequence[str], port: in
 
 
 async def _connect_to(protocol: asyncio.Protocol, host: str, port: int, tls: TlsProvider | None) -> None:
-    loop = asyncio.get_running_loop()
     if tls is not None:
         layer = _TlsClientLayer(tls, protocol)
         try:
-            await loop.create_connection(lambda: layer, host, port)
+            await _open_socket(layer, host, port)
             failure = await layer.outcome
         except asyncio.CancelledError:
             layer.cancel()
@@ -87,7 +88,12 @@ async def _connect_to(protocol: asyncio.Protocol, host: str, port: int, tls: Tls
             return
         if failure is not NO_TLS or not tls.allows_plaintext:
             raise TlsConnectionError(failure.message)
-    await loop.create_connection(lambda: protocol, host, port)
+    await _open_socket(protocol, host, port)
+
+
+async def _open_socket(protocol: asyncio.Protocol, host: str, port: int) -> None:
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        await asyncio.get_running_loop().create_connection(lambda: protocol, host, port)
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):

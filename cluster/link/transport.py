@@ -49,6 +49,13 @@ class Transport(Protocol):
         """Return True if the peer has missed a heartbeat, even if it still counts as alive."""
 
 
+class DirectTransport(Transport, Protocol):
+    """A Transport that has one connection to each peer."""
+
+    def disconnect(self, node_id: int, reason: str) -> None:
+        """Close the connection to a peer, which ends its requests with NoReply, and connect again."""
+
+
 async def send_request(transport: Transport, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
     """Send one request to a node and return its reply, or NoReply if none arrives within the timeout."""
     reply: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
@@ -185,6 +192,10 @@ class PeerTransport:
 
     def is_quiet(self, node_id: int) -> bool:
         return self.detector.is_quiet(node_id, self._clock.monotonic_s())
+
+    def disconnect(self, node_id: int, reason: str) -> None:
+        if node_id in self._diallers:
+            self._diallers[node_id].disconnect(reason)
 
     def refresh_liveness(self) -> None:
         """Recompute the cached set of reachable nodes. This must run more than once per heartbeat interval."""

@@ -131,6 +131,8 @@ class PeerHealth:
         """The most recent health flags of each peer, by node id."""
         self.protocols = {own_id: LATEST_PROTOCOL}
         """The highest protocol version that each node has reported, by node id."""
+        self.is_unreachable = False
+        """True if no peer that this node reaches can connect to it. It then follows their choice of primary."""
         self._restarted: set[int] = set()
         """The peers that have restarted since they last reported their protocol version, which may therefore be
         outdated.
@@ -202,11 +204,13 @@ class PeerHealth:
         If the write needs no disk space, as with a delete, nodes with a full disk are included too. They come last, so
         that the first node, which acts as the primary, is the same as for other writes.
         """
-        if not self._unwritable and not self._own.flags:
+        if not (self._unwritable or self._own.flags or self.is_unreachable):
             own_id = self._own_id
             is_alive = self._is_alive
             return [node_id for node_id in node_ids if node_id == own_id or is_alive(node_id)]
         found = [node_id for node_id in node_ids if self.is_writable(node_id)]
+        if self.is_unreachable:
+            found.sort(key=self._own_id.__eq__)
         if not needs_space and len(found) < len(node_ids):
             found += [
                 node_id for node_id in node_ids if node_id not in found and self.is_writable(node_id, needs_space=False)

@@ -11,12 +11,17 @@ A prepared ballot is used only while this node's own replica still has the same 
 proposer has been active, so the accept would be refused and the write's outcome would be unknown. The fencing tokens
 must also be the same. A replica can learn tokens regardless of its promises (rule 5 in acceptor.py), so a proposer with
 an earlier promise may not know them, and only a new prepare finds them all.
+
+The ballot becomes the version of the write, so an old ballot would let an earlier weak write supersede it. That weak
+write must have been hidden from the primary, on a minority of the replicas. BallotExpiry discards the old ballots
+whenever such a write may exist.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from itertools import islice
+from math import inf
 from typing import NamedTuple
 
 from kvstore.storage.ballot import NONE
@@ -26,7 +31,11 @@ from kvstore.storage.request_log import RequestLog, request_log_digest
 
 PREPARED_MS_MAX = 60_000
 """How long a prepared ballot stays usable. The ballot's timestamp becomes the timestamp of the write's version, so it
-must not be too old: users see it, and weak writes are ordered by it.
+must not be too old: users see it.
+"""
+HIDDEN_MS_MAX = 750
+"""A write is ordered after every weak write that was acknowledged this long before it. The manual promises a second,
+because a version can be a little ahead of its clock.
 """
 PREPARED_MAX = 131_072
 """The maximum number of keys for which a prepared ballot is cached.
@@ -72,6 +81,43 @@ def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Rec
             return None
         highest_watermark = max(highest_watermark, watermark)
     return PreparedBallot(ballot, own.record, highest_watermark)
+
+
+class BallotExpiry:
+    """Decides which prepared ballots are too old, from what the members report about their weak writes."""
+
+    def __init__(self, now_s: Callable[[], float], ballot_at_age: Callable[[int], int]) -> None:
+        """`now_s` returns the monotonic time, and `ballot_at_age(ms)` the highest ballot that is at least that old."""
+        self._now_s = now_s
+        self._ballot_at_age = ballot_at_age
+        self._settled_s: dict[int, float] = {}
+        """For each member, a time such that a majority has each weak write that the member acknowledged before then."""
+        self._all_settled_s = -inf
+        """A lower bound of all those times."""
+        self._expired = NONE
+
+    def set_members(self, node_ids: Iterable[int]) -> None:
+        self._settled_s = {node_id: self._settled_s.get(node_id, -inf) for node_id in node_ids}
+        self._all_settled_s = min(self._settled_s.values())
+
+    def note_report(self, node_id: int, asked_s: float, longest_wait_ms: int) -> None:
+        """Record how long a member's oldest weak write had waited for a majority, at some time after `asked_s`."""
+        if node_id in self._settled_s:
+            self._expire_if_in_doubt()  # A member reports a write only for a while, even if it stays hidden.
+            self._settled_s[node_id] = settled_s = asked_s - longest_wait_ms / 1000
+            self._all_settled_s = min(self._all_settled_s, settled_s)
+
+    def expired_up_to(self) -> int:
+        """Return the highest ballot that is too old to be used as a version."""
+        self._expire_if_in_doubt()
+        return max(self._expired, self._ballot_at_age(PREPARED_MS_MAX))
+
+    def _expire_if_in_doubt(self) -> None:
+        required_s = self._now_s() - HIDDEN_MS_MAX / 1000
+        if self._all_settled_s < required_s:
+            self._all_settled_s = min(self._settled_s.values(), default=-inf)
+        if self._all_settled_s < required_s:
+            self._expired = self._ballot_at_age(HIDDEN_MS_MAX)
 
 
 class PreparedBallots:

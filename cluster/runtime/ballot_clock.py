@@ -19,6 +19,7 @@ the other nodes catch up with their expiry times (`catch_up`), so that a slower 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
@@ -31,11 +32,15 @@ CLOSED_MS = 1 << 62
 AHEAD_MS_MAX = 366 * 86_400_000
 """Ballots more than a year in the future are rejected, so that a wrong clock cannot use up the range of ballots."""
 RESERVE_MS = 3_000
-"""How far ahead of the latest ballot a node sets the upper bound for its ballots that it stores on disk.
+"""The most by which a node sets the upper bound for its ballots, which it stores on disk, ahead of its latest ballot.
 
 A node restarts from that bound, so after a crash its ballots are at most this far in the future. While ballots are
 being generated, the bound is written twice in each such interval.
 """
+RESERVE_MS_MIN = 1_000
+"""The distance of the bound while the disk is fast. A restart takes about as long, so it needs no wait."""
+LEAD_MS_MAX = 200
+"""A restarted node waits until its ballots are at most this far ahead, or they would supersede later writes."""
 
 
 def ballot_below(ballot: int, steps: int) -> int:
@@ -69,6 +74,7 @@ class BallotClock:
         """How far two clocks can be apart while both count as right. Its owner sets this from the allowed offset."""
         self._ceiling_ms = ceiling_ms
         self._requested_ms = ceiling_ms
+        self._reserve_ms = RESERVE_MS_MIN
         self._last = max(ceiling_ms - EPOCH_MS, 0) * COUNTERS_MAX
         self._waiting: list[Callable[[], None]] = []
         self.credible_max = self._credible_limit()
@@ -120,6 +126,11 @@ class BallotClock:
         """Return the timestamp that the next ballot will have, in Unix milliseconds."""
         return max(self.now_ms(), unix_ms_of(self.highest))
 
+    def restart_delay_s(self) -> float:
+        """Return how long a starting node should wait for its clock. It does not wait out the error of a wrong one."""
+        lead_ms = self.latest_ms() - self.now_ms()
+        return max(lead_ms - LEAD_MS_MAX, 0) / 1000 if lead_ms <= RESERVE_MS + LEAD_MS_MAX else 0.0
+
     def absorb(self, ballot: int) -> None:
         """Advance the clock past a ballot from another node, so that all later ballots are higher.
 
@@ -139,7 +150,7 @@ class BallotClock:
         Also start to write a higher bound if the ballots are about to reach the current one.
         """
         last_ms = (self._last >> COUNTER_BITS) + EPOCH_MS
-        if last_ms + RESERVE_MS // 2 >= self._requested_ms:
+        if last_ms + self._reserve_ms // 2 >= self._requested_ms:
             self._request_ceiling(last_ms)
         return last_ms < self._ceiling_ms
 
@@ -154,13 +165,15 @@ class BallotClock:
             self._waiting.append(callback)
 
     def _request_ceiling(self, last_ms: int) -> None:
-        ceiling_ms = last_ms + RESERVE_MS
+        ceiling_ms = last_ms + self._reserve_ms
         self._requested_ms = ceiling_ms
-        self._reserve(ceiling_ms, lambda: self._on_ceiling_durable(ceiling_ms))
+        self._reserve(ceiling_ms, partial(self._on_ceiling_durable, ceiling_ms, self._clock.monotonic_s()))
 
-    def _on_ceiling_durable(self, ceiling_ms: int) -> None:
+    def _on_ceiling_durable(self, ceiling_ms: int, requested_s: float) -> None:
         if self._requested_ms == CLOSED_MS:
             return
+        took_ms = int((self._clock.monotonic_s() - requested_s) * 1000)
+        self._reserve_ms = min(max(RESERVE_MS_MIN, 8 * took_ms), RESERVE_MS)
         self._ceiling_ms = max(self._ceiling_ms, ceiling_ms)
         waiting = self._waiting
         self._waiting = []

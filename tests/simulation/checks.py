@@ -13,6 +13,7 @@ from kvstore.tools.verify.describe import describe_operation
 from kvstore.tools.verify.verdict import Verdict
 from tests.simulation import weak_races
 from tests.simulation.history import ClientOperation, Violation, is_write, to_verify_history
+from tests.simulation.partitions import LATER_S
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -108,6 +109,7 @@ def check_run(world: SimulatedWorld) -> None:
         _check_versions_identify_values(world, key, operations)
         _check_no_acknowledged_write_is_lost(world, key, operations)
         _check_fencing(world, key, operations)
+        _check_later_write_wins(world, key, operations)
     for race in world.races:
         if not _were_all_copies_lost(world, race.write.key, race.write):
             weak_races.check(world, race)
@@ -188,6 +190,20 @@ def _check_no_acknowledged_write_is_lost(world: SimulatedWorld, key: str, operat
                 f"{operation.version}, acknowledged by {', '.join(operation.replicas)}), but the final version "
                 f"is {last}"
             )
+
+
+def _check_later_write_wins(world: SimulatedWorld, key: str, operations: list[ClientOperation]) -> None:
+    """Check that a put or delete has a higher version than every write acknowledged more than a second before it.
+
+    The rule needs exact clocks, and a recovery from state loss makes ballots run ahead of the clocks.
+    """
+    if not world.options.has_exact_clocks or world.state_losses:
+        return
+    writes = [write for write in operations if is_write(write) and write.outcome == "ok" and write.version]
+    for later in writes:
+        for earlier in writes:
+            if earlier.end + LATER_S < later.start and earlier.version > later.version:
+                raise Violation(f"A write of {key} has a lower version than an earlier one: {later} after {earlier}")
 
 
 def _were_all_copies_lost(world: SimulatedWorld, key: str, operation: ClientOperation) -> bool:

@@ -16,21 +16,25 @@ from time import process_time
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
+from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.link.relay import RelayingTransport
+from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.coverage import Coverage
 from kvstore.cluster.model.history import History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.prepared import PreparedBallots
+from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import StrongRead
 from kvstore.cluster.protocol.writes import retries, witness
@@ -50,7 +54,7 @@ from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import NONE
 from tests.simulation import coordinator_failures, mutant_patches, scenarios, weak_races
 from tests.simulation.history import Violation
-from tests.simulation.options import SimulationOptions
+from tests.simulation.options import SimulationOptions, draw_partition_options
 from tests.simulation.runner import run_seed
 from tests.simulation.world import Script
 
@@ -146,6 +150,8 @@ _TRANSACTIONS = replace(
 _BLOCKS = replace(
     ROUGH, keys=6, batches=0.7, cache_bytes_max=1, cas_writes=0.0, puts=0.5, loss=0.0, tail=0.3, duration_s=12.0
 )
+_PROGRESS = replace(draw_partition_options(0, "progress"), nodes=3, keys=2, delay_s=0.016)
+_LATER_WRITE = replace(_PROGRESS, keys=6, partition_client="later write")
 _REQUEST_IDS = replace(ROUGH, request_ids=1.0)
 _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
@@ -727,6 +733,54 @@ MUTANTS = (
         "A rollback reports keys as unknown that it could restore.",
         lambda: [patch.object(History, "pages_back_to", lambda self, at_ms: [] if at_ms > 0 else list(self.pages))],
         HISTORY,
+    ),
+    Mutant(
+        "old-ballot-beside-hidden-write",
+        "A primary discards its old prepared ballots while a weak write may be hidden from it.",
+        "An earlier weak write replaces a later strong one.",
+        lambda: [patch.object(BallotExpiry, "_expire_if_in_doubt", lambda self: None)],
+        _LATER_WRITE,
+    ),
+    Mutant(
+        "minority-writes-not-reported",
+        "A node reports in its heartbeats how long its weak writes have waited for a majority.",
+        "An earlier weak write replaces a later strong one, although no node was silent.",
+        lambda: [patch.object(MinorityWrites, "add", lambda *_, **__: None)],
+        _LATER_WRITE,
+    ),
+    Mutant(
+        "restart-ahead-of-the-clock",
+        "After a crash, a node waits until its ballots are no longer ahead of its clock.",
+        "Its weak write replaces a later write.",
+        lambda: [
+            patch.object(BallotClock, "restart_delay_s", lambda self: 0.0),
+            patch("kvstore.cluster.runtime.ballot_clock.RESERVE_MS_MIN", 3_000),
+        ],
+        _LATER_WRITE,
+    ),
+    Mutant(
+        "no-relay",
+        "A node reaches a peer through a third member if their link is broken.",
+        "Keys get two primaries, and their writes fail.",
+        lambda: [patch.object(RelayingTransport, "_may_relay", lambda *_: False)],
+        _PROGRESS,
+    ),
+    Mutant(
+        "requests-stay-on-broken-link",
+        "Requests that wait on a broken link end once a relay works.",
+        "Later requests queue behind them until they time out.",
+        lambda: [
+            patch.object(RelayingTransport, "_close_direct_link", lambda *_: None),
+            patch.object(ProtocolDriver, "_waits_in_vain", lambda *_: False),
+        ],
+        _PROGRESS,
+    ),
+    Mutant(
+        "unreachable-node-stays-primary",
+        "A node to which no peer can connect gives up its role as primary.",
+        "Keys get two primaries, and their writes fail.",
+        lambda: [patch.object(PeerHealth, "is_unreachable", property(lambda _: False, lambda *_: None), create=True)],
+        _PROGRESS,
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

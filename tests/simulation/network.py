@@ -131,6 +131,10 @@ class SimulatedNetwork:
         self.on_replica_request: Callable[[PeerRequest], None] = lambda request: None
         """Called with every request that a node sends to another node or to its own replica."""
         self.frames = 0
+        self.blocked_hosts: set[int] = set()
+        """The hosts to which no node can connect, although they can connect to the others."""
+        self.writeless_links: set[tuple[int, int]] = set()
+        """The (source, target) pairs between which only heartbeats pass, as if all other requests were stuck."""
 
     def is_open(self, source: int, target: int) -> bool:
         """Return True if the links between two hosts work in both directions."""
@@ -147,6 +151,10 @@ class SimulatedNetwork:
             self.cut(*pair)
         return pairs
 
+    def block_calls_to(self, host: int) -> None:
+        """Drop the connections that other nodes open to the host, as a firewall does."""
+        self.blocked_hosts.add(host)
+
     def heal(self, source: int, target: int) -> None:
         """Restore a link, and deliver the frames that waited for it unless their connection has closed."""
         link = self.links[source, target]
@@ -160,6 +168,8 @@ class SimulatedNetwork:
     def heal_all(self) -> None:
         """Restore all links, and turn all network faults off."""
         self.conditions = LinkConditions()
+        self.blocked_hosts.clear()
+        self.writeless_links.clear()
         for (source, target), link in self.links.items():
             link.slow_s = 0.0
             self.heal(source, target)
@@ -257,6 +267,12 @@ class SimulatedConnection:
         topology = self._source.process.topology
         if not self.is_up or not items:
             return
+        is_blocked = self._target.host in network.blocked_hosts
+        if is_blocked or (self._source.host, self._target.host) in network.writeless_links:
+            lost = {number for number, request in items if is_blocked or type(request) is not Heartbeat}
+            network.loop.call_later(SILENCE_S_MAX, self._report_lost, sorted(lost))
+            if not (items := [item for item in items if item[0] not in lost]):
+                return
         sent_ms = int(self._source.clock.monotonic_s() * 1000)
         target = self._target.lifetime
         if not target.is_alive:
@@ -414,6 +430,10 @@ class SimulatedTransport:
     def is_quiet(self, node_id: int) -> bool:
         return self._detector.is_quiet(node_id, self.clock.monotonic_s())
 
+    def disconnect(self, node_id: int, reason: str) -> None:
+        if (connection := self._connections.get(node_id)) is not None:
+            connection.close()
+
     def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         if not self.process.is_clone:
             self._network.on_replica_request(request)
@@ -431,7 +451,8 @@ class SimulatedTransport:
         if node_id in self._connections or node_id not in self._peers:
             return
         target = network.processes.get(self._peers[node_id])
-        if target is not None and not target.lifetime.is_paused and network.is_open(self.host, target.host):
+        is_listening = target is not None and not target.lifetime.is_paused and target.host not in network.blocked_hosts
+        if is_listening and network.is_open(self.host, target.host):
             link = network.links[self.host, target.host]
             network.loop.call_later(4 * network.delay_s(link), self._on_connected, node_id, target)
             return

@@ -58,6 +58,8 @@ class SimulationOptions:
     """The share of strong single-key writes that have a request id, and are retried and duplicated."""
     race_clients: int = 0
     """Clients that race weak writes against atomic operations (see weak_races.py)."""
+    partition_client: str = ""
+    """With "progress" or "later write", the run has that client of partitions.py."""
     backups: float = 0.0
     """The share of a transaction client's steps that take a backup."""
     snapshot_listings: float = 0.0
@@ -167,7 +169,9 @@ class SimulationOptions:
 
 
 def draw_options(seed: int) -> SimulationOptions:
-    """Return the options of a seed. A quarter of all seeds have history clients."""
+    """Return the options of a seed. A quarter of all seeds have history clients, and a tenth a lasting partition."""
+    if seed % 10 == 9:
+        return draw_partition_options(seed, "progress" if seed % 20 == 9 else "later write")
     options = _draw_options_without_history(seed)
     if seed % 4 != 2:
         return options
@@ -180,6 +184,21 @@ def draw_options(seed: int) -> SimulationOptions:
         policy_changes=random.choice((0.0, 0.03)),
         move_bytes_per_s=max(options.move_bytes_per_s, 20_000),  # Histories have large values to move.
         sweep_every_s=min(options.sweep_every_s, 10.0),
+    )
+
+
+def draw_partition_options(seed: int, client: str) -> SimulationOptions:
+    random = Random(f"partition of {seed}")
+    return SimulationOptions(
+        nodes=random.choice((3, 3, 5)),
+        partitions=8,
+        clients=0,
+        keys=6,
+        think_s=0.2,
+        duration_s=600.0,
+        delay_s=random.choice((0.001, 0.016, 0.06)),  # With jitter, the round trips are 2.5, 40 and 150 ms.
+        sweep_every_s=10.0,
+        partition_client=client,
     )
 
 

@@ -34,6 +34,7 @@ from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 from kvstore.tools.verify.history import Recorder
+from tests.simulation import partitions
 from tests.simulation.checks import LockChecker, VoteChecker
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.epoch_history import EpochHistory
@@ -123,6 +124,9 @@ class SimulatedWorld:
         self.load_ends_s = 0.0
         self.faults_end_s = 0.0
         self.healed_s = 0.0
+        if options.partition_client:
+            client = partitions.CLIENTS[options.partition_client](self, "partition", random.getrandbits(64))
+            self.script = lambda _: client.run()
 
     @property
     def topology(self) -> Topology:

@@ -181,6 +181,9 @@ class FakeTransport:
     def is_quiet(self, node_id: int) -> bool:
         return not self.is_alive(node_id)
 
+    def disconnect(self, node_id: int, reason: str) -> None:
+        """There are no connections to close."""
+
     def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         if node_id == self._node_id:
             self._network.nodes[node_id].on_request(request, 0, on_reply, node_id)
@@ -200,7 +203,7 @@ class FakeTransport:
         elif rule.delivery is not Delivery.SILENT:
 
             def respond(_: int, reply: PeerReply) -> None:
-                if rule.delivery is Delivery.REPLY_LOST:
+                if rule.delivery is Delivery.REPLY_LOST or node not in self._network.nodes:  # It may have been killed.
                     loop.call_later(rule.reply_delay_s, on_reply, node_id, NoReply(sent=True))
                 else:
                     loop.call_later(rule.reply_delay_s, deliver_reply, node.state_loss.commit_position(), reply)
@@ -283,9 +286,9 @@ class Cluster:
     async def start_node(self, node_id: int, directory: MemoryDirectory | None = None) -> Node:
         """Start a killed node on `directory`, or on an empty data directory. Do not wait until the node is healthy."""
         await self.add(node_id, directory=directory)
-        self.network.rejoin(node_id)
         node = self.nodes[node_id]
         await node.load()
+        self.network.rejoin(node_id)
         await node.start()
         return node
 

@@ -3,7 +3,7 @@
 A write ends in one of these ways:
 
 * Enough replicas accept it. The write succeeds. Hints for replicas that seem to be down are on disk before the
-  response is sent.
+  response is sent. Replicas that turn out to be down get theirs later (minority_writes.py).
 * It needs one acknowledgement, and a replica refuses it or would do so. The write is deferred (displaced_writes.py),
   and succeeds once it is on this node's disk.
 * It is an eventual write that needs one acknowledgement, and no replica accepts it. The write still succeeds:
@@ -22,6 +22,7 @@ the other writes of its event loop iteration. If that round fails, the write's o
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import assert_never
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolDriver
@@ -30,12 +31,13 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.contention import WeakWriteAnnouncer
 from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
 from kvstore.cluster.coordination.writing.rounds import Round, TickBatch, split_accepts, vote_counter
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
-from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, PeerResult
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptedMany, AcceptMany, PeerResult
 from kvstore.cluster.protocol.writes.weak_write import (
     RestartAbove,
     WeakWrite,
@@ -73,6 +75,7 @@ class WeakWriter:
         self._topology = services.topology
         self.own_id = services.node_id
         self.hints = hints
+        self.minority_writes = MinorityWrites(services, hints, displaced.deferred)
         self.store_displaced = services.replica.states.store_displaced
         self._clock_offset_max_s = clock_offset_max_s
         self.in_flight: dict[int, bytes] = {}
@@ -186,6 +189,32 @@ class _WeakRound(Round[WeakWriter]):
     request: AcceptMany
     hedges = True
 
+    def begin(self) -> None:
+        self._acknowledged: dict[int, Accept] = {}
+        """The acknowledged writes that a majority may not have yet, by position."""
+        super().begin()
+
+    def _on_reply(self, node_id: int, reply: PeerResult) -> None:
+        if self._acknowledged and type(reply) is AcceptedMany:
+            self._count_late_copies(node_id, set(reply.skipped))
+        super()._on_reply(node_id, reply)
+
+    def _count_late_copies(self, node_id: int, skipped: set[int]) -> None:
+        """A skipped write is sent again, because only a reply of its own says whether the replica has a newer one."""
+        minority_writes = self.owner.minority_writes
+        for position, accept in self._acknowledged.items():
+            version = accept.record.version
+            if position not in skipped:
+                minority_writes.note_holder(version, node_id)
+            elif version in minority_writes:
+                request = self.context.for_epoch(self.epoch, accept)
+                self.context.transport.send(node_id, request, partial(minority_writes.note_reply, version))
+        self._acknowledged = {
+            position: accept
+            for position, accept in self._acknowledged.items()
+            if accept.record.version in minority_writes
+        }
+
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
         """Acknowledge the writes that enough replicas have on disk, after storing hints for unreachable replicas.
 
@@ -195,10 +224,12 @@ class _WeakRound(Round[WeakWriter]):
         names = self.topology.names(node_ids)
         written: dict[ChangeBatch, list[tuple[int, WriteOk]]] = {}
         for position in positions:
+            accept = self._acknowledged[position] = self.request.accepts[position]
             if needs_hints:
                 self._separate_run(position, node_ids).on_accepted()
                 continue
-            version = self.request.accepts[position].record.version
+            version = accept.record.version
+            self.owner.minority_writes.add(accept.key, accept.record, node_ids, needs_hint=True)
             write = self.writes[position]
             del self.owner.in_flight[version]
             written.setdefault(write.batch, []).append((write.index, WriteOk(version, len(node_ids), names)))
@@ -283,9 +314,11 @@ class _WeakWriteRun(HasDeadline):
         node_ids = self._topology.replicas_of(self._key)
         deadline_s = self._batch.replica_deadline_s
         steps = self._protocol.run(yielding=has_majority)
-        ProtocolDriver(
+        driver = ProtocolDriver(
             context, self._key, steps, node_ids, deadline_s, self._on_result, self.on_too_few_acks, self._topology
-        ).start()
+        )
+        driver.on_late_reply = partial(self._writer.minority_writes.note_reply, self._record.version)
+        driver.start()
 
     def _on_result(self, result: WeakWriteResult) -> None:
         if isinstance(result, WriteAcknowledged):
@@ -306,6 +339,9 @@ class _WeakWriteRun(HasDeadline):
     def on_accepted(self) -> None:
         """Store a hint for the replicas that will miss the write, and then acknowledge the write."""
         targets = self._missed_replicas()
+        by_name = self._topology.by_name
+        holders = [by_name[name].node_id for name in sorted(self._protocol.acknowledged_by) if name in by_name]
+        self._writer.minority_writes.add(self._key, self._record, holders, needs_hint=not targets)
         if targets and self._writer.hints.add(self._key, self._record, targets, False, self._on_hint_stored):
             self._wait_for_disk(on_timeout=self._acknowledge)
         else:
@@ -348,10 +384,11 @@ class _WeakWriteRun(HasDeadline):
 
     def _on_deferred_stored(self) -> None:
         self._untrack()
-        self._on_only_copy_stored()
+        self._on_only_copy_stored(is_deferred=True)
 
     def _on_merged(self, outcome: WriteOk) -> None:
         self._writer.context.deadlines.discard(self)
+        self._writer.minority_writes.discard(self._record.version)
         self._report(outcome)
 
     # -- too few replicas have accepted the write, and it cannot be retried now --------------------------------------
@@ -406,10 +443,12 @@ class _WeakWriteRun(HasDeadline):
             self._writer.context.deadlines.discard(self)
             self._report_failure(HINT_STORAGE_FULL)
 
-    def _on_only_copy_stored(self) -> None:
+    def _on_only_copy_stored(self, is_deferred: bool = False) -> None:
         """Acknowledge a write that is on this node's disk only, from where it will be delivered to the replicas."""
         if not self._is_timed_out:
             self._writer.context.deadlines.discard(self)
+            if not self._is_reported:
+                self._writer.minority_writes.add(self._key, self._record, (), needs_hint=False, is_deferred=is_deferred)
             if self._writer.may_hold_only_copy:
                 self._report(WriteOk(self._record.version, 1, self._topology.names([self._writer.own_id]), hinted=True))
             else:

@@ -56,6 +56,10 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """
     expired_until_ms: int = 0
     """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""
+    minority_wait_ms: int | None = None
+    """How long the replying node's oldest acknowledged weak write has waited for a majority. Older nodes do not say."""
+    missing_links: dict[int, int | None] = {}
+    """See MissingLinks in membership/links.py."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):

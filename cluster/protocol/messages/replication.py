@@ -25,6 +25,7 @@ from kvstore.cluster.protocol.messages.locks import LockPeerReply, LockPeerReque
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import RebalancingReply, RebalancingRequest
+from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayFailed
 from kvstore.cluster.protocol.messages.repair import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.protocol.messages.snapshots import SnapshotReply, SnapshotRequest
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
@@ -347,6 +348,7 @@ PeerRequest = (
     | UnderEpoch
     | TopologyRequest
     | RebalancingRequest
+    | Relay
 )
 PeerReply = (
     RecordReply
@@ -374,6 +376,8 @@ PeerReply = (
     | RepairReply
     | LockPeerReply
     | RebalancingReply
+    | RelayedReply
+    | RelayFailed
 )
 PeerResult = PeerReply | NoReply
 """The result of sending a request to a peer: a reply, or NoReply if none will arrive."""
@@ -386,6 +390,8 @@ per request, unless has_more() is true for the reply.
 
 def has_more(reply: PeerReply) -> bool:
     """Return True if further replies to the same request will follow this reply."""
+    if type(reply) is RelayedReply:
+        return reply.has_more
     return type(reply) is EarlyReply or (type(reply) is ForwardManyReply and not reply.is_last)
 
 
@@ -401,9 +407,9 @@ def is_safe_with_bad_clock(request: PeerRequest) -> bool:
     """Return True if the request may be served for a sender whose clock is wrong.
 
     Such requests contain no ballot and no write from the sender. Heartbeats are included, because they are how peers
-    learn that the clock is correct again.
+    learn that the clock is correct again. The target of a Relay checks the request in it.
     """
     kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:
         return type(request.change) is ReadBack  # type: ignore[union-attr]
-    return kind in (Heartbeat, ReadRecord, DigestRead, Scan, ReadRange, StatsRequest)
+    return kind in (Heartbeat, ReadRecord, DigestRead, Scan, ReadRange, StatsRequest, Relay)

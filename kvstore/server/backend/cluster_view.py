@@ -135,7 +135,7 @@ class ClusterView:
     def _state(self, node_id: int) -> MemberState:
         if node_id == self.node_id:
             return "self"
-        if self._transport.is_alive(node_id):
+        if self._cluster.transport.is_alive(node_id):
             return "alive"
         return "suspect" if self._transport.is_connected(node_id) else "down"
 
@@ -218,7 +218,7 @@ class ClusterView:
         if self._not_serving_reason() is not None:
             return reasons
         members = self._membership.topology.members
-        missing = [member.name for member in members if not self._transport.is_connected(member.node_id)]
+        missing = [member.name for member in members if self._state(member.node_id) == "down"]
         if missing and self._clock.monotonic_s() < self._peer_wait_deadline_s:
             reasons.append(f"this node has just started and is still connecting to {', '.join(missing)}")
         if not self._cluster.is_majority_visible():

@@ -9,6 +9,7 @@ import sys
 from functools import partial
 
 from tests.simulation.protocol import (
+    later_write_model,
     rebalancing_model,
     register_presets,
     request_log_model,
@@ -43,6 +44,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
         schedules += [(name, partial(model.is_correct, options=options)) for name, options in model.PRESETS.items()]
     schedules += [("one clock far ahead", partial(wrong_clock_model.is_correct, rules=Rules()))]
     schedules += [("snapshot listings", lambda seed: ListingModel(seed).is_serializable())]
+    schedules += [("prepared ballots and hidden weak writes", later_write_model.is_correct)]
     for name, is_correct in schedules:
         bad = [seed for seed in range(first, first + seeds) if not is_correct(seed)]
         found += len(bad)

@@ -198,7 +198,7 @@ async def test_key_uncommitted_on_the_coordinator_skips_the_digest_read() -> Non
     assert values_of([outcome]) == [b"new"]
     assert isinstance(outcome, ReadOk)
     assert "n0" not in outcome.replicas
-    assert DigestRead not in request_types(recorded)
+    assert not any(isinstance(request, DigestRead) and key in request.keys for _, _, request in recorded)
     cluster.nodes[0].disk_ready.set()
 
 

@@ -1,0 +1,165 @@
+"""Sends requests through a third member while the direct link to their target is broken.
+
+See Alfatafta et al., "Toward a Generic Fault Tolerance Technique for Partial Network Partitioning" (2020). Everything
+above this layer sees a slow peer instead of a missing one, so all nodes keep choosing the same primaries. One relay is
+enough, because any two members that each reach a majority have a neighbour in common.
+
+1. Once a peer has missed a heartbeat, this node probes it through some other members. The first reply makes a route.
+2. Requests take the route while the peer counts as down on the direct link.
+3. The route ends when the direct link works again, or when either of its two links fails.
+
+A request is never sent twice. relay_handler.py has the part of the relaying member and of the target.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+
+import structlog
+
+from kvstore.cluster.link.frames import decode_reply, encode
+from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, STALLED_AFTER_S, OnReply
+from kvstore.cluster.link.transport import DirectTransport
+from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
+from kvstore.cluster.membership.health import NodeHealth, PeerHealth
+from kvstore.cluster.membership.links import LinkReports
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayFailed
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
+from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import call_safely
+
+CHECK_INTERVAL_S = HEARTBEAT_INTERVAL_S / 2
+PROBES_MAX = 3
+"""The most members through which one check probes a quiet peer."""
+log = structlog.get_logger()
+
+
+@dataclass
+class _Route:
+    via: int
+    found_s: float
+    waiting: dict[object, OnReply] = field(default_factory=dict)
+    """The callbacks of the requests that have not had their last reply."""
+    is_direct_link_closed: bool = False
+
+
+class RelayingTransport:
+    """A Transport that uses the direct link to each peer if it works, and otherwise a relay."""
+
+    def __init__(
+        self,
+        direct: DirectTransport,
+        own_id: int,
+        topology: Callable[[], Topology],
+        clock: Clock,
+        random: Random,
+        health: NodeHealth,
+        on_replies: Callable[[int, int, int], None],
+    ) -> None:
+        """Wrap the direct transport. `on_replies` is called for relayed replies, like LocalNode.on_replies."""
+        self.direct = direct
+        self._own_id = own_id
+        self._topology = topology
+        self._clock = clock
+        self._random = random
+        self._on_replies = on_replies
+        self._routes: dict[int, _Route] = {}
+        self.peer_health = PeerHealth(self.is_alive, own_id, health)
+        self.links = LinkReports()
+
+    def is_alive(self, node_id: int) -> bool:
+        return self.direct.is_alive(node_id) or node_id in self._routes
+
+    def is_quiet(self, node_id: int) -> bool:
+        route = self._route_in_use(node_id)
+        return self.direct.is_quiet(node_id if route is None else route.via)
+
+    def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
+        if not self._routes or (route := self._route_in_use(node_id)) is None:
+            self.direct.send(node_id, request, on_reply)
+            return
+        token = object()
+        route.waiting[token] = on_reply
+        self._relay(route.via, node_id, encode(request), partial(self._on_relayed, node_id, route, token))
+
+    def _route_in_use(self, node_id: int) -> _Route | None:
+        return None if self.direct.is_alive(node_id) else self._routes.get(node_id)
+
+    def _relay(self, via: int, target: int, request: bytes, on_reply: OnReply) -> None:
+        topology = self._topology()
+        self.direct.send(via, Relay(self._own_id, target, topology.epoch, topology.fingerprint, request), on_reply)
+
+    def _on_relayed(self, target: int, route: _Route, token: object, _: int, result: PeerResult) -> None:
+        is_last = type(result) is not RelayedReply or not result.has_more
+        if (on_reply := route.waiting.pop(token, None) if is_last else route.waiting.get(token)) is None:
+            return
+        if type(result) is RelayedReply:
+            self._on_replies(target, result.boot, result.commit_sequence)
+            on_reply(target, decode_reply(result.reply))
+        elif isinstance(result, NoReply | RelayFailed):
+            self._abandon(target, route)
+            on_reply(target, NoReply(result.sent))
+        else:  # One of the two nodes rejected the Relay itself, for example because of its epoch.
+            on_reply(target, NOT_SENT)
+
+    def _abandon(self, target: int, route: _Route) -> None:
+        if self._routes.get(target) is route:
+            del self._routes[target]
+        waiting, route.waiting = route.waiting, {}
+        for on_reply in waiting.values():
+            asyncio.get_running_loop().call_soon(call_safely, on_reply, target, REPLY_LOST)
+
+    # -- finding routes ----------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Keep the routes and this node's report of its links up to date, until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            self._check()
+
+    def _check(self) -> None:
+        direct = self.direct
+        now_s = self._clock.monotonic_s()
+        peers = [node_id for node_id in self._topology().by_node_id if node_id != self._own_id]
+        quiet = [node_id for node_id in peers if direct.is_quiet(node_id)]
+        for target, route in list(self._routes.items()):
+            if target not in quiet:
+                del self._routes[target]
+            elif not self._may_relay(route.via, target):
+                self._abandon(target, route)
+            elif now_s - route.found_s >= STALLED_AFTER_S - 2 * HEARTBEAT_INTERVAL_S:
+                self._close_direct_link(target, route)
+        for target in quiet:
+            if target not in self._routes:
+                relays = [node_id for node_id in peers if node_id not in quiet and self._may_relay(node_id, target)]
+                for via in self._random.sample(relays, min(PROBES_MAX, len(relays))):
+                    self._relay(via, target, b"", partial(self._on_probe_reply, target))
+        missing = {target: self._routes.get(target) for target in quiet if not direct.is_alive(target)}
+        self.links.record(self._own_id, {target: route.via if route else None for target, route in missing.items()})
+        self.links.update_broken(self.is_alive, now_s)
+        reached = [node_id for node_id in peers if node_id not in missing]
+        self.peer_health.is_unreachable = bool(reached) and all(
+            self._own_id in self.links.missing_at(node_id) for node_id in reached
+        )
+
+    def _may_relay(self, via: int, target: int) -> bool:
+        is_able = self.direct.is_alive(via) and self.peer_health.supports_protocol(via, PARTITION_PROTOCOL)
+        return is_able and target not in self.links.missing_at(via)
+
+    def _on_probe_reply(self, target: int, via: int, reply: PeerResult) -> None:
+        if type(reply) is RelayedReply and target not in self._routes and self.direct.is_quiet(target):
+            self._routes[target] = _Route(via, self._clock.monotonic_s())
+
+    def _close_direct_link(self, target: int, route: _Route) -> None:
+        """End the requests that are stuck on the direct link. The route proves that their target is not just slow."""
+        if not route.is_direct_link_closed:
+            route.is_direct_link_closed = True
+            self.direct.disconnect(target, "Broken link: the peer replies only through another member")
+            peer, via = self._topology().names((target, route.via))
+            log.warning("The link to a peer is broken; another member relays the requests", peer=peer, via=via)
