@@ -17,6 +17,7 @@ from kvstore.tools.verify.checkers import (
     sets,
     votes,
     watches,
+    write_order,
 )
 from kvstore.tools.verify.checkers.registers import SearchBudget
 from kvstore.tools.verify.explain.minimal import explain_register
@@ -41,6 +42,7 @@ CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], 
     ),
     (_has_kind(OperationKind.VOTE, OperationKind.RESULT), votes.check),
     (_has_kind(OperationKind.INSPECT), convergence.check),
+    (write_order.has_agreeing_clocks, write_order.check),
     (_claims_a_session, sessions.check),
     (_has_kind(OperationKind.TRANSFER, OperationKind.AUDIT), bank.check),
     (_has_kind(OperationKind.REPEAT), idempotency.check),

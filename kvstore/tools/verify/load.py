@@ -60,17 +60,26 @@ class RunProgress(Protocol):
 class LoadGenerator:
     """Runs the workers of all workloads and records their operations. Use it as an async context manager."""
 
-    def __init__(self, plan: RunPlan, nodes: Mapping[str, str], spare_addresses: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        plan: RunPlan,
+        nodes: Mapping[str, str],
+        spare_addresses: Sequence[str] = (),
+        *,
+        clocks_agree: bool = False,
+    ) -> None:
         """Create the clients that run the test workloads, and open the history file.
 
         Args:
             plan: The settings of the verification run.
             nodes: Maps a name to the address of each kvstore node, engine member or file.
             spare_addresses: The addresses of nodes that join and leave the cluster during the run.
+            clocks_agree: Whether the nodes' clocks are known to agree for the whole run.
         """
         self.plan = plan
         self._addresses = nodes
         self._spare_addresses = spare_addresses
+        self._clocks_agree = clocks_agree
         self._exit_stack = AsyncExitStack()
         self.journal = RunJournal(
             Recorder(time.monotonic, self._exit_stack.enter_context(plan.history_path.open("wb")))
@@ -257,6 +266,7 @@ class LoadGenerator:
             None if self._members.nodes is None else copies,
             credentials=self.plan.credentials,
             idempotent=self._members.nodes is not None and number % 3 != 1,  # Two of three use the client's defaults.
+            clocks_agree=self._clocks_agree and workload == "mixed",
         )
 
 

@@ -11,14 +11,9 @@ from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.tools.verify.workloads.atomic_operations import IdempotencyWorkload, IncrementWorkload
 from kvstore.tools.verify.workloads.bank import BankWorkload
 from kvstore.tools.verify.workloads.key_history import HistoryWorkload
-from kvstore.tools.verify.workloads.keys import (
-    ConvergenceWorkload,
-    CounterWorkload,
-    MixedWorkload,
-    RegisterWorkload,
-    SetWorkload,
-)
+from kvstore.tools.verify.workloads.keys import ConvergenceWorkload, CounterWorkload, RegisterWorkload, SetWorkload
 from kvstore.tools.verify.workloads.locks import LockWorkload, VoteWorkload
+from kvstore.tools.verify.workloads.mixed import MixedWorkload
 from kvstore.tools.verify.workloads.sessions import SessionWorkload
 from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
 from kvstore.tools.verify.workloads.watches import WatchWorkload

@@ -21,7 +21,7 @@ from kvstore.tools.local.tokens import create_offline_token, write_root_token
 from kvstore.tools.verify.faults.cluster import FaultyCluster
 from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.nodes import DiskFullFault
-from kvstore.tools.verify.faults.schedule import FaultSchedule
+from kvstore.tools.verify.faults.schedule import GROUPS, FaultSchedule
 from kvstore.tools.verify.faults.small_disk import SmallDisk
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.load import WARM_UP_S, LoadGenerator, RunProgress
@@ -91,7 +91,9 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
         for fault in schedule.faults:
             progress.print_line(f"planned fault {fault.name} for {fault.duration_s:.1f} s: {fault.description}")
         spare_addresses = [cluster.urls[name] for name in cluster.spares if schedule.changes_members]
-        async with LoadGenerator(plan, urls, spare_addresses) as load:
+        # A clock fault can affect versions after it has ended, because a node's timestamps never go back.
+        clocks_agree = set(faults).isdisjoint(GROUPS["clock"])
+        async with LoadGenerator(plan, urls, spare_addresses, clocks_agree=clocks_agree) as load:
             skipped = await load.set_up(progress)
             failures = await load.run(WARM_UP_S + plan.time_s, progress, schedule)
             await cluster.heal()

@@ -1,7 +1,6 @@
 """Workloads that read and write plain keys.
 
 - register: Strong operations only. Each key must be linearizable.
-- mixed: Strong, weak and eventual operations on the same keys. The strong operations must stay linearizable.
 - convergence: Weak and eventual operations through all nodes, on both sides of any partition. All replicas must be
   equal in the end.
 - counter: Increments by compare-and-set. No increment may be lost or applied twice.
@@ -91,20 +90,6 @@ class RegisterWorkload(Workload):
         """Return every key that the workload may have used so far."""
         generations = range(0, self._calls + 1, KEYS_AT_ONCE * self.calls_per_key)
         return [self._key(calls, index) for calls in generations for index in range(KEYS_AT_ONCE)]
-
-
-class MixedWorkload(RegisterWorkload):
-    """Runs strong, weak and eventual operations on the same keys."""
-
-    name = "mixed"
-    weights = {  # noqa: RUF012 - never changed
-        OperationKind.READ: 0.35,
-        OperationKind.WEAK_READ: 0.1,
-        OperationKind.CAS: 0.15,
-        OperationKind.PUT: 0.15,
-        OperationKind.WEAK_PUT: 0.25,
-    }
-    calls_per_key = 40
 
 
 class ConvergenceWorkload(RegisterWorkload):

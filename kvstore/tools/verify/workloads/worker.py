@@ -108,6 +108,7 @@ class WorkloadClient:
         *,
         credentials: Credentials = NO_CREDENTIALS,
         idempotent: bool = False,
+        clocks_agree: bool = False,
     ) -> None:
         """Create a worker with its own connection to the store.
 
@@ -121,11 +122,13 @@ class WorkloadClient:
             weak_copies: The write quorum of weak and eventual writes, or None for the store's default.
             credentials: The token and TLS settings for the store.
             idempotent: Whether strong writes get idempotency keys, as they do with the client's defaults.
+            clocks_agree: Whether to record with each operation that the nodes' clocks are known to agree.
         """
         self._journal = journal
         self._workload = workload
         self.node = node
         self.rng = rng
+        self.clocks_agree = clocks_agree
         self._weak_copies = weak_copies
         self.process = next(journal.numbers)
         self.store = store_for_address(endpoints, credentials, timeout_s=timeout_s, idempotent=idempotent)
@@ -174,6 +177,8 @@ class WorkloadClient:
         journal = self._journal
         process = self.process
         origin_fields = {"workload": self._workload, **({} if self.node is None else {"node": self.node})}
+        if self.clocks_agree:
+            fields["clocks_agree"] = True
         start_s = time.monotonic()
         call = journal.recorder.begin(process, kind, key, **{**origin_fields, **fields})
         outcome = Outcome.UNKNOWN
