@@ -36,9 +36,9 @@ _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "mo
 def status_command(options: CliOptions) -> None:
     """Show the members of the cluster and their state.
 
-    Each member is queried directly. Warnings go to stderr. They report unreachable nodes, nodes that are waiting to
-    join, a membership change in progress, mixed versions, nodes that do not require a token while others do, and
-    tombstones that cannot be purged.
+    Each member is queried directly. Warnings go to stderr. They report unreachable nodes, broken links, nodes that are
+    waiting to join, a membership change in progress, mixed versions, nodes that do not require a token while others do,
+    and tombstones that cannot be purged.
     """
     discovered, change = with_nodes(options, _fetch_status)
     statuses = discovered.statuses
@@ -46,6 +46,11 @@ def status_command(options: CliOptions) -> None:
     members = {status.overview.node: status for status in statuses if status.overview.is_member_according_to(newest)}
     for warning in _warnings(discovered, newest, members):
         note(warning)
+    # A node knows only the links of the members that it reaches, so the longest list is the most complete one.
+    reports: list[list[dict[str, Any]]] = [status.overview.raw.get("broken_links", []) for status in members.values()]
+    links = max([[], *reports], key=len)
+    for description in dict.fromkeys(link["description"] for link in links):
+        note(description)
     if change is not None:
         note(describe_change(change))
     rows = [_row(member, members.get(member["name"])) for member in newest.raw["members"] if newest.epoch]
@@ -62,6 +67,7 @@ def status_command(options: CliOptions) -> None:
         options.output,
         **{name: newest.raw.get(name) for name in _CLUSTER_FIELDS},
         unanswered=[failure.address for failure in discovered.failures],
+        broken_links=links,
         candidates=list(candidates.values()),
         change=msgspec.to_builtins(change),
     )

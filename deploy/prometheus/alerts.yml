@@ -39,6 +39,15 @@ groups:
           description: The unreachable node misses writes, and tombstones cannot be purged until it is back.
           action: If the node is running, check the network path to its peer port, and look for rejected connections in its log.
 
+      - alert: KvstoreLinkBroken
+        expr: kvstore_link_broken == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Link broken: {{ $labels.source }} has no direct connection to {{ $labels.peer }}"
+          description: Both nodes are up. Requests between them take longer, and depend on another member that relays them.
+          action: Run `kvstore status`, and check the routes and firewalls between the peer ports of the two nodes.
+
       - alert: KvstoreRequestsFail
         expr: |
           sum by (job, instance) (rate(kvstore_requests_total{level!="",status=~"5.."}[2m]))

@@ -13,6 +13,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
+from kvstore.server.backend.broken_links import BrokenLinkView, describe_links
 from kvstore.server.backend.membership_state import MembershipState
 from kvstore.server.config.node_config import NodeConfig
 
@@ -114,6 +115,11 @@ class ClusterView:
     def members(self) -> Sequence[MemberView]:
         """All members of the cluster, including this node, in order of node id."""
         return [self._member_view(node_id) for node_id in sorted(self.topology.by_node_id)]
+
+    @property
+    def broken_links(self) -> Sequence[BrokenLinkView]:
+        """The broken links of this node and of the members that it reaches."""
+        return describe_links(self._cluster.broken_links(), self.topology.name_of)
 
     def _member_view(self, node_id: int) -> MemberView:
         member = self.topology.by_node_id[node_id]

@@ -330,6 +330,10 @@ def register_health(metrics: Metrics, view: ClusterView, stats: NodeStats) -> No
     def peers() -> ValuesByLabel:
         return {(member.name,): int(member.state == "alive") for member in view.members if member.state != "self"}
 
+    def broken_links() -> ValuesByLabel:
+        broken = {link.target for link in view.broken_links if link.source == view.node_name}
+        return {(view.node_name, peer): int(peer in broken) for (peer,) in peers()}
+
     def round_trips() -> ValuesByLabel:
         return {(name,): times.p50_ms / 1000 for name, times in stats.round_trips().items()}
 
@@ -340,6 +344,12 @@ def register_health(metrics: Metrics, view: ClusterView, stats: NodeStats) -> No
     )
     metrics.gauge(
         "kvstore_peer_up", "1 if this node is receiving heartbeats from the peer, otherwise 0.", peers, ("peer",)
+    )
+    metrics.gauge(
+        "kvstore_link_broken",
+        "1 if this node, the source, has no direct connection to the peer although the peer is up, otherwise 0.",
+        broken_links,
+        ("source", "peer"),
     )
     metrics.gauge(
         "kvstore_peer_round_trip_seconds",

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.faulty_links import ProxiedCluster
+from tests.support.http_client import Client
 
 
 @pytest.fixture
@@ -45,6 +48,33 @@ def test_status_and_replicas_show_which_nodes_are_up_and_down(cluster: ClusterHa
     assert result.json()["unanswered"] == [cluster.url("n3")]
     versions = {replica["name"]: replica["version"] for replica in cli("replicas", "where").json()["replicas"]}
     assert versions == {"n1": version, "n2": version, "n3": "unreachable"}
+
+
+@pytest.mark.extended
+def test_status_and_metrics_name_a_broken_link_until_it_is_repaired(tmp_path: Path) -> None:
+    with ProxiedCluster(tmp_path) as cluster, closing(Client(cluster.http_address("n1"))) as n1:
+        cli = Cli([cluster.url("n1")])
+
+        def wait_for_links(*expected: tuple[str, str, str]) -> None:
+            def links() -> list[tuple[str, str, str]]:
+                return [(link["source"], link["target"], link["via"]) for link in cli("status").json()["broken_links"]]
+
+            wait_until(lambda: links() == list(expected), f"the broken links to be {expected}", interval_s=0.25)
+
+        cluster.cut_one_way("n1", "n2")
+        wait_for_links(("n1", "n2", "n3"))
+        assert "The link from n1 to n2 is broken in that direction only; n3 relays its traffic" in cli("status").err
+
+        cluster.cut(["n1"], ["n2"])
+        wait_for_links(("n1", "n2", "n3"), ("n2", "n1", "n3"))
+        status = cli("status")
+        assert (status.code, status.err.count("The link between n1 and n2 is broken; n3 relays its traffic")) == (0, 1)
+        metrics = n1.call("GET", "/metrics").body.decode()
+        assert 'kvstore_link_broken{peer="n2",source="n1"} 1' in metrics
+        assert 'kvstore_link_broken{peer="n3",source="n1"} 0' in metrics
+
+        cluster.heal()
+        wait_for_links()
 
 
 def test_commands_exit_8_when_all_nodes_are_down(cluster: ClusterHarness) -> None:

@@ -531,6 +531,15 @@ def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page,
     cluster.heal()
 
 
+@pytest.mark.extended
+def test_overview_names_a_broken_link(page: Page, cluster: ProxiedCluster) -> None:
+    sign_in(page)
+    cluster.cut(["n1"], ["n2"])
+    expect(page.get_by_text("The link between n1 and n2 is broken; n3 relays its traffic.")).to_be_visible()
+    cluster.heal()
+    expect(page.get_by_text("is broken")).to_be_hidden()
+
+
 def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page, cluster: ProxiedCluster) -> None:
     sign_in(page)
     follow(page, "Consistency levels")

@@ -73,6 +73,7 @@ async def overview(context: RequestContext) -> Response:
             "n": view.topology.n,
             "partitions": view.topology.partitions,
             "members": list(view.members),
+            "broken_links": view.broken_links,
             "candidates": [
                 {"name": node.name, "peer": node.peer, "zone": node.zone}
                 for node in context.service.backend.admin.candidates()

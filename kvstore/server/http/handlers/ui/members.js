@@ -54,13 +54,15 @@ export function timeBars(times) {
 
 export async function memberFindings() {
   const cluster = await fetchCluster();
-  const { members, node, convergence } = cluster;
+  const { members, node, convergence, broken_links: brokenLinks } = cluster;
   const { tone, text } = await availability(cluster);
   const unhealthy = members.filter(problemOf);
   const more = p(link("requests", {}, "Show latencies and round trips"));
+  const links = [...new Set(brokenLinks.map(({ description }) => description))].map((sentence) => p(`${sentence}.`));
   if (!unhealthy.length && convergence.unfit.length) {
     return card("warn", `${node} is not ready`, note(convergence.unfit[0]));
   }
+  if (!unhealthy.length && links.length) return card("warn", count(links.length, "broken link"), links, more);
   if (!unhealthy.length) {
     return card(tone, "All nodes are healthy", p(`${count(members.length, "member")} up.`), text, more);
   }
@@ -70,7 +72,7 @@ export async function memberFindings() {
     !slow.length && ["down", "suspect"].includes(state) && p(`${node} receives no heartbeats from ${name}.`),
   ];
   const title = unhealthy.map((member) => `${member.name} is ${problemOf(member)}`).join(", ");
-  return card(tone === "warn" ? "warn" : "bad", title, text, unhealthy.map(explain), more);
+  return card(tone === "warn" ? "warn" : "bad", title, links, text, unhealthy.map(explain), more);
 }
 
 /** Show a member's version and uptime, which older releases do not report. */
