@@ -64,7 +64,6 @@ class Heartbeats:
         self._ballots = services.context.ballots
         self._peer_health = services.context.peer_health
         self._transport = services.context.transport
-        self._last_received_s: dict[int, float] = {}
         self._reported_flags: dict[int, int] = {}
         self._is_shutting_down = False
         self._on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
@@ -122,7 +121,7 @@ class Heartbeats:
     def handle(self, heartbeat: Heartbeat, respond: Respond, token: int) -> None:
         """Record a peer's heartbeat, and reply at once with this node's own status."""
         state_loss = self._state_loss
-        self._last_received_s[heartbeat.node_id] = self._clock.monotonic_s()
+        self._peer_health.last_heartbeat_s[heartbeat.node_id] = self._clock.monotonic_s()
         self._reported_flags[heartbeat.node_id] = heartbeat.health_flags
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
         self._restore.merge(heartbeat.restore_state)
@@ -152,7 +151,7 @@ class Heartbeats:
             self._peer_health.distances.record(node_id, round_trip_s)
             self._clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
             # A heartbeat that the peer has since sent on the other connection may have newer health flags.
-            if self._last_received_s.get(node_id, -inf) <= sent_s:
+            if self._peer_health.last_heartbeat_s.get(node_id, -inf) <= sent_s:
                 self._reported_flags[node_id] = reply.health_flags
             self._update_peer(node_id, reply.protocol)
             self._restore.merge(reply.restore_state)

@@ -131,6 +131,8 @@ class PeerHealth:
         """The most recent health flags of each peer, by node id."""
         self.protocols = {own_id: LATEST_PROTOCOL}
         """The highest protocol version that each node has reported, by node id."""
+        self.last_heartbeat_s: dict[int, float] = {}
+        """When each peer's latest heartbeat arrived. A firewall can let those in although the peer counts as down."""
         self.is_unreachable = False
         """True if no peer that this node reaches can connect to it. It then follows their choice of primary."""
         self._restarted: set[int] = set()

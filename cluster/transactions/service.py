@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence, Set
 from functools import partial
+from math import inf
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -450,9 +451,12 @@ class TransactionService:
         """
         transport = self._context.transport
         node_id = attempt.node_id
-        protocol = self._context.peer_health.protocols.get(node_id, 0)
-        if protocol < TRANSACTION_PROTOCOL or not transport.is_alive(node_id):
+        peer_health = self._context.peer_health
+        if peer_health.protocols.get(node_id, 0) < TRANSACTION_PROTOCOL:
             return False
+        if not transport.is_alive(node_id):  # A coordinator that cannot be asked may still send heartbeats.
+            is_heard = self._now_s() - peer_health.last_heartbeat_s.get(node_id, -inf) < COORDINATOR_TIMEOUT_S
+            return is_heard and not queue.waiting and self._now_s() - queue.held_since_s < HELD_S_MAX
         reply = await send_request(transport, node_id, IsTxnRunning(attempt.number), COORDINATOR_TIMEOUT_S)
         return reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not queue.waiting
 

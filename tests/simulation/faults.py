@@ -52,7 +52,7 @@ from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import NONE
-from tests.simulation import coordinator_failures, mutant_patches, scenarios, weak_races
+from tests.simulation import coordinator_failures, mutant_patches, partitions, scenarios, weak_races
 from tests.simulation.history import Violation
 from tests.simulation.options import SimulationOptions, draw_partition_options
 from tests.simulation.runner import run_seed
@@ -152,6 +152,7 @@ _BLOCKS = replace(
 )
 _PROGRESS = replace(draw_partition_options(0, "progress"), nodes=3, keys=2, delay_s=0.016)
 _LATER_WRITE = replace(_PROGRESS, keys=6, partition_client="later write")
+_SCRIPTED_PARTITION = replace(_PROGRESS, partition_client="", timeout_s=5.0)
 _REQUEST_IDS = replace(ROUGH, request_ids=1.0)
 _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
@@ -769,11 +770,17 @@ MUTANTS = (
         "requests-stay-on-broken-link",
         "Requests that wait on a broken link end once a relay works.",
         "Later requests queue behind them until they time out.",
-        lambda: [
-            patch.object(RelayingTransport, "_close_direct_link", lambda *_: None),
-            patch.object(ProtocolDriver, "_waits_in_vain", lambda *_: False),
-        ],
-        _PROGRESS,
+        lambda: [patch.object(RelayingTransport, "_close_direct_link", lambda *_: None)],
+        _SCRIPTED_PARTITION,
+        partitions.write_behind_transaction_on_broken_link,
+    ),
+    Mutant(
+        "round-waits-for-silent-replica",
+        "After a refusal, a round does not wait for a replica that seems to be down.",
+        "A write times out although a majority is up.",
+        lambda: [patch.object(ProtocolDriver, "_waits_in_vain", lambda *_: False)],
+        _SCRIPTED_PARTITION,
+        partitions.write_after_refusal_beside_silent_replica,
     ),
     Mutant(
         "unreachable-node-stays-primary",

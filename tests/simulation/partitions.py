@@ -1,23 +1,29 @@
 """Partitions that last, with checks of what happens during them.
 
-Both clients run alone, without other faults, because they require requests to succeed.
+The clients and scenarios run alone, without other faults, because they require requests to succeed.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from itertools import count
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
 from kvstore.cluster.model.locks.state import LockRequest
 from kvstore.cluster.model.operations import AddAction, AtomicOperation, SetAction
 from kvstore.cluster.model.requests import ListOk, ListRequest, ReadOk, ReadRequest, WriteOk, WriteRequest
+from kvstore.cluster.protocol.messages.replication import Prepare
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.lock_clients import ClientConnection
+
+if TYPE_CHECKING:
+    from tests.simulation.world import SimulatedWorld
 
 SETTLED_S = 3.0
 GRACE_S = 1.0
@@ -44,6 +50,13 @@ class _Client(SimulatedClient):
         operations = [(key.encode(), AtomicOperation(action)) for key, action in actions.items()]
         request = TransactionRequest(operations, majority(self.n), self.options.timeout_s)
         return await self.send(host, lambda node: node.transactions.execute(request))
+
+    async def require_progress(self, request: Awaitable[Any], circumstances: str = "") -> None:
+        began_s = self.loop.time()
+        outcome = await request
+        took_s = self.loop.time() - began_s
+        if not isinstance(outcome, WriteOk | ReadOk | ListOk | TxnCompleted | LockReleased) or took_s > SLOWEST_S:
+            raise Violation(f"No progress: a request ended with {outcome} after {took_s:.2f} s{circumstances}")
 
 
 class ProgressClient(_Client):
@@ -78,15 +91,12 @@ class ProgressClient(_Client):
                     network.cut(right, left)
 
     async def _work(self, host: int) -> None:
-        while (began_s := self.loop.time()) < self._ends_s:
-            outcome = await self._request(host)
-            took_s = self.loop.time() - began_s
-            is_served = isinstance(outcome, WriteOk | ReadOk | ListOk | TxnCompleted | LockReleased)
-            if began_s >= self._cut_s + GRACE_S and not (is_served and took_s <= SLOWEST_S):
-                raise Violation(
-                    f"No progress in the partition {self._shape!r}: a request that n{host} got "
-                    f"{began_s - self._cut_s:.2f} s after the cut ended with {outcome} after {took_s:.2f} s"
-                )
+        while self.loop.time() < self._ends_s:
+            if (since_s := self.loop.time() - self._cut_s) < GRACE_S:
+                await self._request(host)
+            else:
+                circumstances = f". n{host} got it {since_s:.2f} s after the cut {self._shape!r}"
+                await self.require_progress(self._request(host), circumstances)
             await asyncio.sleep(self.random.expovariate(1 / self.options.think_s))
 
     async def _request(self, host: int) -> Any:
@@ -165,6 +175,30 @@ class LaterWriteClient(_Client):
             case 1:
                 return await self.transact(host, {key: SetAction(value), f"{key}/other": SetAction(b"")})
         return await self.put(host, key, value)
+
+
+async def write_after_refusal_beside_silent_replica(world: SimulatedWorld) -> None:
+    """One replica refuses a prepare while another has just been cut off. The write must not wait for that one."""
+    client = _Client(world, "client", 0)
+    await asyncio.sleep(SETTLED_S)
+    primary, refusing, silent = world.topology.replicas_of(b"key")
+    world.network.isolate(silent)
+    await asyncio.sleep(GRACE_S)
+    ahead = Prepare(b"key", world.machines[refusing].process.node.ballots.ballot_at_age(-2_000))
+    await client.send(refusing, lambda node: send_request(node.transport, refusing, ahead, 1.0))
+    await client.require_progress(client.transact(primary, {"key": AddAction("1")}))
+
+
+async def write_behind_transaction_on_broken_link(world: SimulatedWorld) -> None:
+    """A link breaks under a transaction that holds a key. A later write of the key must not wait for long."""
+    client = _Client(world, "client", 0)
+    await asyncio.sleep(SETTLED_S)
+    near, far = (next(f"k{n}" for n in count() if world.topology.replicas_of(b"k%d" % n)[0] == host) for host in (0, 1))
+    world.network.cut(0, 1)
+    running = asyncio.ensure_future(client.transact(0, {near: AddAction("1"), far: AddAction("1")}))
+    await asyncio.sleep(GRACE_S)
+    await client.require_progress(client.transact(2, {near: AddAction("1")}))
+    await running
 
 
 CLIENTS = {"progress": ProgressClient, "later write": LaterWriteClient}

@@ -51,6 +51,12 @@ QUICK = (
     "request-log-not-inherited",
     "dropped-requests-not-remembered",
     "retry-skips-the-prepare",
+    "old-ballot-beside-hidden-write",
+    "minority-writes-not-reported",
+    "restart-ahead-of-the-clock",
+    "no-relay",
+    "requests-stay-on-broken-link",
+    "round-waits-for-silent-replica",
     *(name for name in BY_NAME if name.startswith("history-")),
 )
 """These mutants are caught within a few seeds. Which seed catches one changes with any new protocol message."""

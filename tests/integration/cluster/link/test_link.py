@@ -373,6 +373,18 @@ async def test_disconnect_reports_requests_in_flight_as_sent_and_later_requests_
     assert replies == [NoReply(sent=True), NoReply(sent=False)]
 
 
+async def test_connection_that_stays_silent_is_replaced_if_the_peer_replies_on_a_new_one(pair: LinkedPair) -> None:
+    dialler = await pair.connect()
+    (stalled,) = pair.listener._connections
+    stalled.transport.pause_reading()
+    replies: list[PeerResult] = []
+    dialler.send(READ, lambda _, reply: replies.append(reply))
+    await until(lambda: bool(replies))
+    dialler.send(READ, lambda _, reply: replies.append(reply))
+    await until(lambda: bool(pair.requests))
+    assert (replies, pair.downs) == ([NoReply(sent=True)], [])
+
+
 async def test_request_under_a_different_topology_is_rejected(pair: LinkedPair) -> None:
     """The topology differs either in its epoch or in other content of the same epoch."""
     dialler = await pair.connect()
