@@ -457,7 +457,8 @@ class TransactionService:
         if not transport.is_alive(node_id):  # A coordinator that cannot be asked may still send heartbeats.
             is_heard = self._now_s() - peer_health.last_heartbeat_s.get(node_id, -inf) < COORDINATOR_TIMEOUT_S
             return is_heard and not queue.waiting and self._now_s() - queue.held_since_s < HELD_S_MAX
-        reply = await send_request(transport, node_id, IsTxnRunning(attempt.number), COORDINATOR_TIMEOUT_S)
+        timeout_s = COORDINATOR_TIMEOUT_S + 4 * peer_health.distances.round_trip_s(node_id)  # TCP may resend a packet.
+        reply = await send_request(transport, node_id, IsTxnRunning(attempt.number), timeout_s)
         return reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not queue.waiting
 
     async def run(self) -> None:
