@@ -172,6 +172,7 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       --help, --version
       put --file, get --file, list --file
       delete --prefix, delete --all
+      incr --consistency, append --consistency
       history --prefix, history --since
       history --erase, history --all, history --yes
       rollback --prefix, rollback --to, rollback --dry-run, rollback --yes

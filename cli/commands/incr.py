@@ -10,7 +10,7 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import atomic_update_options, ttl_if_new_option
 from kvstore.cli.common.keys.requests import run_atomic_update
 from kvstore.cli.common.keys.results import show_number
-from kvstore.cli.common.options import KEY, DashArgumentCommand, option
+from kvstore.cli.common.options import KEY, DashArgumentCommand, explicit_consistency_option, option
 from kvstore.values import Incr
 
 
@@ -20,6 +20,7 @@ from kvstore.values import Incr
 @option("--min", type=int, help="Change nothing and exit with code 4 if the result would be less than this.")
 @option("--max", type=int, help="Change nothing and exit with code 4 if the result would be greater than this.")
 @ttl_if_new_option
+@explicit_consistency_option
 @atomic_update_options
 @click.pass_obj
 def incr_command(options: CliOptions, /, *, key: str, **fields: Any) -> None:

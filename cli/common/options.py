@@ -301,4 +301,12 @@ writing_options = combine_options(
 )
 tracing_options = combine_options([_consistency_option, _r_option, _w_option, timeout_option, common_options])
 atomic_options = combine_options([_idempotency_option, _w_option, timeout_option, store_options])
-"""The options of atomic operations. These are always strongly consistent, so there is no `--consistency`."""
+"""The options of atomic operations. KVSTORE_CONSISTENCY must never weaken them."""
+explicit_consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(CONSISTENCY_LEVELS),
+    expose_value=False,
+    callback=_store_in_options,
+    help="Consistency level. A weak or eventual change needs no quorum. KVSTORE_CONSISTENCY does not set this option. "
+    "[default: strong]",
+)

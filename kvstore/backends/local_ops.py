@@ -57,8 +57,10 @@ BatchItem = ValidatedOp | KvstoreError
 """An operation of a batch that is valid, or the error that validation raised for the operation."""
 
 
-def validate_operation(operation: values.Operation, level: Level) -> ValidatedOp:
-    """Validate a get, put or delete that is not part of a transaction. Raise BadRequest if it is invalid."""
+def validate_operation(operation: values.TxnStep, level: Level) -> ValidatedOp:
+    """Validate an operation that is not part of a transaction. Raise BadRequest if it is invalid."""
+    if isinstance(operation, values.Incr) and (operation.min, operation.max) != (None, None):
+        validation.require_strong("bound (min or max)", level, "written")
     return ValidatedOp(validation.key(operation.key.encode()), _to_edit(operation, level), {})
 
 

@@ -8,6 +8,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvstore import values
 from kvstore.api import validation
 from kvstore.backends import local_ops
@@ -66,7 +68,13 @@ class LocalStore(ABC):
         return written
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
-        """Run an atomic operation as a transaction of one operation, and return its result."""
+        """Run an atomic operation, and return its result. A weak increment or append is applied at once."""
+        level = self._consistency_level(options)
+        if level is not Level.STRONG and isinstance(operation, values.Incr | values.Append):
+            validated = local_ops.validate_operation(operation, level)
+            if options.idempotency_key is None:
+                return self._finish(await self._run_operation(validated, level, options), options)[0]
+            options = replace(options, consistency="strong")
         return (await self.txn([], [operation], options))[0]
 
     async def txn(
@@ -104,7 +112,7 @@ class LocalStore(ABC):
 
     @abstractmethod
     async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:
-        """Run a single get, put or delete, and return a list that holds its result or its error."""
+        """Run a single operation, and return a list that holds its result or its error."""
 
     @abstractmethod
     async def _run_transaction(self, operations: Sequence[ValidatedOp], options: CallOptions) -> list[Any]:

@@ -2,7 +2,8 @@
 
 Importing this module registers the `kvstore://` storage URIs with `limits`. Each rate limit is one key, which expires
 when it is no longer needed. A hit changes that key atomically, with `incr()` or with compare-and-set, so all processes
-together never admit more hits than the limit allows.
+together never admit more hits than the limit allows. With `counters=weak`, a fixed window gives up that guarantee,
+and needs no quorum.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast, get_args
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -28,6 +29,7 @@ from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
 from kvstore.api.rate_limits import is_rate_limited
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.rate_windows import FixedWindow, MovingWindow, SlidingWindow
+from kvstore.values import Consistency
 
 try:
     from limits import storage
@@ -74,15 +76,24 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
     STORAGE_SCHEME = list(SCHEMES)  # noqa: RUF012
 
     def __init__(
-        self, uri: str = "kvstore://", wrap_exceptions: bool = False, key_prefix: str = "limits/", **options: Any
+        self,
+        uri: str = "kvstore://",
+        wrap_exceptions: bool = False,
+        key_prefix: str = "limits/",
+        *,
+        counters: Consistency | None = None,
+        **options: Any,
     ) -> None:
         """Create the storage. It does not connect until its first call.
 
         Args:
             uri: `kvstore://HOST:PORT,HOST:PORT`, or `kvstore+` followed by an address with a scheme, such as
                 `kvstore+file:app.db`. A bare `kvstore://` follows the environment variable `KVSTORE_ENDPOINTS`.
+                The URI may end with `?counters=weak`.
             wrap_exceptions: If True, errors of the store are raised as `limits.errors.StorageError`.
             key_prefix: The prefix of all keys that the storage writes.
+            counters: The consistency level of fixed windows: "strong" (the default), "weak" or "eventual". It
+                overrides the URI.
             **options: Arguments for `kvstore.connect()`, such as `timeout`, `token_file` or `ca`.
 
         Raises:
@@ -91,6 +102,8 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         try:
             self._prefix = _checked_prefix(key_prefix)
+            uri, has_level, level = uri.strip().partition("?counters=")
+            self._counters = _checked_level(level if counters is None and has_level else counters)
             self._connection = Connection(_endpoints(uri), options, is_project_setting=not is_isolated_test_running())
         except (ValueError, TypeError, kvstore.BadRequest) as error:
             raise ConfigurationError(f"Invalid rate limit storage: {error}") from error
@@ -107,7 +120,8 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         amount = operator.index(amount)
         if expiry >= self._ttl_s_min:
             try:
-                return self._client.incr(self._key(FIXED, key), amount, ttl=min(expiry, TTL_S_MAX))
+                ttl_s = min(expiry, TTL_S_MAX)
+                return self._client.incr(self._key(FIXED, key), amount, ttl=ttl_s, consistency=self._counters)
             except kvstore.Unsupported as error:
                 self._learn_shortest_ttl(error, expiry)
             except kvstore.NotANumber:
@@ -156,9 +170,9 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         return sum(self._client.delete_prefix(self._prefix + strategy) for strategy in STRATEGIES)
 
     def check(self) -> bool:
-        """Return whether the store answers a strong read, even if only to report a rate limit."""
+        """Return whether the store answers a read at the level of its counters, even if only to report a rate limit."""
         try:
-            self._client.get(self._key(FIXED, "check"), consistency="strong")
+            self._client.get(self._key(FIXED, "check"), consistency=self._counters or "strong")
         except kvstore.KvstoreError as error:
             return is_rate_limited(error)
         return True
@@ -179,7 +193,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         return self._prefix + strategy + name
 
     def _fixed_window(self, name: str) -> FixedWindow:
-        found = self._client.get(self._key(FIXED, name))
+        found = self._client.get(self._key(FIXED, name), consistency=self._counters)
         now = _now()
         if found is not None and not found.value.startswith(b"{"):
             left_s = 0.0 if found.expires_in is None else found.expires_in + EXPIRES_IN_STEP_S
@@ -322,6 +336,12 @@ def _checked_prefix(prefix: object) -> str:
     return prefix
 
 
+def _checked_level(level: Any) -> Consistency | None:
+    if level not in (None, *get_args(Consistency)):
+        raise ValueError(f'counters must be "strong", "weak" or "eventual", not {level!r}.')
+    return cast("Consistency | None", level)
+
+
 def _endpoints(uri: str) -> str | None:
     """Convert a storage URI to the address for `kvstore.connect()`. None stands for `KVSTORE_ENDPOINTS`."""
     scheme, _, rest = uri.strip().partition(":")
@@ -329,7 +349,9 @@ def _endpoints(uri: str) -> str | None:
     if scheme not in SCHEMES:
         raise ValueError("the URI must start with kvstore://, kvstore+https://, kvstore+file: or kvstore+etcd://.")
     if "?" in rest:
-        raise ValueError("the URI cannot have a query. Pass options such as the timeout as storage options.")
+        raise ValueError(
+            "the only query of a URI is ?counters=LEVEL. Pass options such as the timeout as storage options."
+        )
     if scheme == "kvstore+file":
         return f"file:{rest}"
     if scheme == "kvstore" and not rest.strip("/"):

@@ -52,6 +52,8 @@ class Request(Struct, frozen=True):
 
     A request id is cheaper for the cluster than a random idempotency key (see pool/request_ids.py).
     """
+    change_id: str | None = None
+    """The id by which a node recognizes the retry of a weak increment or append. No other node knows that id."""
     release_token: Callable[[str, float], Awaitable[bool]] | None = None
     """A function that releases the lock in case an acquire attempt got it but the response was lost.
 

@@ -24,7 +24,7 @@ from kvstore.api.paths import BATCH, HELD_LOCKS, LISTING, is_generated_key
 from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.encoding import responses, sessions
-from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_idempotency_key
+from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_change_id, with_idempotency_key
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
@@ -42,7 +42,16 @@ from kvstore.backends.store import (
     ReceivedPage,
 )
 from kvstore.cluster.model.locks.outcomes import BreakResult
-from kvstore.errors import BadRequest, KvstoreError, NotFound, OutcomeUnknown, Overloaded, ReadFailed, VersionMismatch
+from kvstore.errors import (
+    BadRequest,
+    KvstoreError,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    ReadFailed,
+    Unsupported,
+    VersionMismatch,
+)
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.pool.known_members import KnownMembers
@@ -184,13 +193,16 @@ class HttpStore:
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Apply an atomic operation, such as an increment or an append, to one key."""
-        return await self._send_write(
-            operation,
-            options,
-            lambda response: responses.atomic_result_of(
-                operation, response.json(), responses.receipt_of(response.headers)
-            ),
-        )
+        try:
+            return await self._send_write(operation, options, partial(_atomic_result, operation))
+        except BadRequest as error:
+            if error.fields.get("parameter") != "change_id":
+                raise
+            detail = (
+                "Unsupported consistency level: the node runs an older release, which increments and appends only at "
+                "the strong level. Nothing was written. Upgrade the nodes, or use the strong level."
+            )
+            raise Unsupported(detail, status=error.status, feature="consistency") from error
 
     async def _send_write(
         self, operation: values.TxnStep, options: CallOptions, decoder: ResponseDecoder[Result]
@@ -203,6 +215,8 @@ class HttpStore:
         request = with_idempotency_key(
             request_of(operation, options, may_repeat=self._may_repeat), options, generate=self._idempotent
         )
+        if isinstance(operation, values.Incr | values.Append):
+            request = with_change_id(request, options)
         if "If-Match" not in request.headers:
             return await self._send_in_session([operation.key], request, options, decoder)
         caller = waits.caller()
@@ -453,6 +467,10 @@ async def _none_if_missing(pending: Awaitable[Result]) -> Result | None:
         if error.code in ("not-found", "not-held"):
             return None
         raise
+
+
+def _atomic_result(operation: values.AtomicUpdate, response: NodeResponse) -> Any:
+    return responses.atomic_result_of(operation, response.json(), responses.receipt_of(response.headers))
 
 
 def _txn_results(steps: Sequence[values.TxnStep], response: NodeResponse) -> list[Any]:

@@ -68,7 +68,7 @@ def run_operations(
     is_batch: bool = True,
     author: Author | None = None,
 ) -> BatchResults:
-    """Run independent gets, puts and deletes in order, and return the result or the error of each.
+    """Run independent operations in order, and return the result or the error of each.
 
     Raise NeedsWriteTransaction if `file` is a read transaction and one of the values has expired. Outside a batch,
     raise the error of a policy, so that it is not recorded under the call's idempotency key.
@@ -120,7 +120,7 @@ def _write(
     now_ms: int,
     author: Author | None,
 ) -> values.Value | values.Written | KvstoreError | None:
-    """Run a put, a delete or a fenced get, and return its result or its error.
+    """Run a write or a fenced get, and return its result or its error.
 
     The caller must commit even after an error, because an expired value may have been deleted. Raise BadRequest if
     the key's policy forbids the write.
@@ -134,7 +134,9 @@ def _write(
         if policy.keep_versions and level is not Level.STRONG:
             raise needs_strong_error()
         version = file.next_version(now_ms)
-        if edit.fence is None and edit.condition is ALWAYS and policy == NO_POLICY:
+        if not isinstance(edit.action, SetAction):
+            base = file.entry(key)
+        elif edit.fence is None and edit.condition is ALWAYS and policy == NO_POLICY:
             return _overwrite(file, operation, base, version, level, now_ms)
         verb = "written"
     else:

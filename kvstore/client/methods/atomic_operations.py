@@ -24,6 +24,7 @@ from kvstore.values import (
     Append,
     AtomicUpdate,
     Compare,
+    Consistency,
     Count,
     Data,
     Delete,
@@ -46,7 +47,7 @@ EXPIRY_TOLERANCE_S = 1.0
 
 
 class AsyncAtomicOperations(ClientBase):
-    """The atomic operations of clients and sessions. All of them use the strong consistency level."""
+    """The atomic operations of clients and sessions. They are strong unless the call itself names a level."""
 
     async def incr(
         self,
@@ -58,13 +59,16 @@ class AsyncAtomicOperations(ClientBase):
         ttl: Duration | None = None,
         if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
+        consistency: Consistency | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
         timeout: Duration | None = None,
     ) -> int:
         """Atomically add to a counter, which is stored as a decimal integer.
 
-        `incr()` always uses the strong consistency level.
+        A weak or eventual increment needs no quorum. One node stores it on its disk, and later applies it exactly once
+        to the value that the key has by then. Until then, only weak reads of the key at that node include it. `min`,
+        `max`, `if_match`, `fence` and keys with history need the strong level.
 
         Args:
             key: The key of the counter. A counter that does not exist yet starts at 0.
@@ -77,15 +81,17 @@ class AsyncAtomicOperations(ClientBase):
                 exist. Without `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                write always waits for at least a majority of the replicas, which is also the default.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is "strong", whatever the
+                client's level is. A call with `idempotency_key` is always strong.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". A
+                strong write waits for at least a majority of the replicas, and a weak one for exactly one node.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
                 was created with.
 
         Returns:
-            The new value of the counter.
+            The new value of the counter. At the weak and eventual levels, it is the node's estimate.
 
         Raises:
             NotANumber: The current value is not a decimal integer.
@@ -97,7 +103,7 @@ class AsyncAtomicOperations(ClientBase):
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         total: int = await self._atomic_update(
-            Incr(key, by, min, max, ttl, if_match, fence), w, idempotency_key, timeout
+            Incr(key, by, min, max, ttl, if_match, fence), w, idempotency_key, timeout, consistency
         )
         return total
 
@@ -110,13 +116,14 @@ class AsyncAtomicOperations(ClientBase):
         content_type: str | None = None,
         if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
+        consistency: Consistency | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
         timeout: Duration | None = None,
     ) -> Written:
         """Atomically append data to the value of a key.
 
-        `append()` always uses the strong consistency level.
+        A weak or eventual append works like a weak `incr()`. The appends that one node receives keep their order.
 
         Args:
             key: The key to append to, which is created if it does not exist.
@@ -128,15 +135,18 @@ class AsyncAtomicOperations(ClientBase):
                 exist. Without `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                write always waits for at least a majority of the replicas, which is also the default.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is "strong", whatever the
+                client's level is. A call with `idempotency_key` is always strong.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". A
+                strong write waits for at least a majority of the replicas, and a weak one for exactly one node.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
                 was created with.
 
         Returns:
-            The new version of the key, and how many replicas have stored it.
+            The new version of the key, and how many replicas have stored it. The version of a weak or eventual append
+                is provisional, and matches no condition.
 
         Raises:
             TooLarge: The combined value would exceed the size limit.
@@ -147,7 +157,7 @@ class AsyncAtomicOperations(ClientBase):
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         operation = Append(key, value, ttl, content_type, if_match, fence)
-        written: Written = await self._atomic_update(operation, w, idempotency_key, timeout)
+        written: Written = await self._atomic_update(operation, w, idempotency_key, timeout, consistency)
         return written
 
     async def touch(
@@ -355,10 +365,15 @@ class AsyncAtomicOperations(ClientBase):
             raise error if index is None else exists_as_version_mismatch(operations[index], error) from None
 
     async def _atomic_update(
-        self, operation: AtomicUpdate, w: Count | None, idempotency_key: str | None, timeout: Duration | None
+        self,
+        operation: AtomicUpdate,
+        w: Count | None,
+        idempotency_key: str | None,
+        timeout: Duration | None,
+        consistency: Consistency | None = None,
     ) -> Any:
         normalized = normalize_operation(operation)
-        options = self._call_options("strong", timeout, idempotency_key, w=w)
+        options = self._call_options(consistency or "strong", timeout, idempotency_key, w=w)
         try:
             return await (await self._open_store()).edit(normalized, options)
         except Exists as error:

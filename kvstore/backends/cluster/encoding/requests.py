@@ -84,6 +84,13 @@ def with_idempotency_key(request: Request, options: CallOptions, *, generate: bo
     return request
 
 
+def with_change_id(request: Request, options: CallOptions) -> Request:
+    """Give a weak increment or append a random id, unless the caller's idempotency key makes it strong."""
+    if request.is_weak and options.idempotency_key is None:
+        return replace(request, change_id=os.urandom(12).hex())
+    return request
+
+
 def fence_text(fence: Fence) -> str:
     """Format a fencing token as LOCK=NUMBER, the form used in the KV-Fence header and in batches."""
     return f"{quote(fence.lock, safe='')}={fence.fence}"

@@ -152,7 +152,7 @@ def atomic_result_of(step: TxnStep, result: Mapping[str, Any], receipt: Receipt 
             return True
         case "version" | "size":
             receipt = receipt or Receipt()
-            return Written(step.key, version, "strong", receipt.acks or 0, receipt.n or 0, receipt)
+            return Written(step.key, version, receipt.level or "strong", receipt.acks or 0, receipt.n or 0, receipt)
     assert_never(kind)
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from functools import lru_cache
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, urlencode, urlsplit
 
 from kvstore.api import request_ids
 from kvstore.api.durations import duration_text
@@ -13,6 +14,7 @@ from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
 from kvstore.backends.cluster.transport.messages import trace_headers
+from kvstore.backends.cluster.transport.node_endpoints import address_of
 
 MARGIN_SHARE = 0.1
 """The timeout sent to a node is shorter than the client's by this fraction, so that the response arrives in time."""
@@ -54,6 +56,11 @@ def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: f
             int(min(policy.deadline_s - now_s if runs_once else remaining_s, limit_s) * 1000)
         )
     target = f"{request.path}?{_query_text(tuple(query.items()))}" if query else request.path
+    if request.change_id is not None:  # These parameters never repeat, so they stay out of the cache of queries.
+        target += f"&change_id={request.change_id}"
+        if (endpoint := policy.only_endpoint) is not None:
+            address = quote(address_of(endpoint) or urlsplit(endpoint).netloc)
+            target += f"&retry_after_ms={math.ceil((now_s - policy.began_s) * 1000)}&retry_at={address}"
     body = request.body
     if not isinstance(body, bytes):
         body = body(max(remaining_s - timeout_s, min(request.wait_s, 0.0)))

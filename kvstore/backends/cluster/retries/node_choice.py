@@ -65,7 +65,8 @@ class NodeChoice:
     async def responsive_endpoint(self, excluded: Collection[str] = ()) -> str | None:
         """Return an endpoint to which a write may be sent now, or None if all that may be tried now have failed."""
         first = next((endpoint for endpoint, delay_s in self.delays_s(excluded).items() if delay_s <= 0), None)
-        if first is None or len(self._pool.node_endpoints) == 1 or self._needs_no_probe(first):
+        has_no_choice = len(self._pool.node_endpoints) == 1 and self._policy.only_endpoint is None
+        if first is None or has_no_choice or self._needs_no_probe(first):
             return first
         self._pool.liveness.require_open()
         return await self._probes.first_result(lambda: self.delays_s(excluded))
@@ -74,11 +75,15 @@ class NodeChoice:
         await self._probes.stop()
 
     def _endpoints(self) -> list[str]:
+        if self._policy.only_endpoint is not None:
+            return [self._policy.only_endpoint]
         if (only := self._request.only) is not None:
             return self._pool.endpoints_of(only)
         return list(self._pool.endpoints_in_order(self._route, self._request.is_weak))
 
     def _needs_no_probe(self, endpoint: str) -> bool:
+        if self._policy.only_endpoint is not None:
+            return False  # A long wait for a connection would make `retry_after_ms` too low, and could hide a restart.
         follower = self._pool.follower
         return self._pool.liveness.responded_recently(endpoint) and (follower is None or follower.is_verified(endpoint))
 
@@ -87,6 +92,8 @@ class NodeChoice:
         error: KvstoreError | None = None
         try:
             if not await pool.addresses.is_one_node(endpoint, self._policy.connect_s()):
+                if self._policy.only_endpoint is not None:
+                    raise NoNodeReachable("the name now has several addresses", is_lasting=True)
                 return None
             if not self._needs_no_probe(endpoint):
                 error = await pool.liveness.probe(endpoint, self._policy.connect_s())

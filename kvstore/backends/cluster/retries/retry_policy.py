@@ -11,6 +11,9 @@
 
 A write with an idempotency key is applied once however often it is sent, so it is retried too. If an attempt may have
 been applied, the outcome counts as unknown until a retry returns a success or a failed condition.
+
+A weak increment or append has a change id instead, which only the node that received it knows. Once that may have
+happened, the write is retried only at the same endpoint.
 """
 
 from __future__ import annotations
@@ -100,6 +103,8 @@ class RetryPolicy:
         This is true from the start if the caller passes an idempotency key that the client generated. The caller can
         only have taken such a key from an earlier OutcomeUnknown error.
         """
+        self.only_endpoint: str | None = None
+        """The endpoint that may have received a write with a change id."""
 
     @property
     def is_first_of_several(self) -> bool:
@@ -129,7 +134,9 @@ class RetryPolicy:
         retry.
         """
         half_s = (self.deadline_s - self._now_s()) / 2
-        is_split = half_s >= KEYED_ATTEMPT_S_MIN if self.key else self._request.may_repeat and not self._request.wait_s
+        is_split = self._request.may_repeat and not self._request.wait_s
+        if self.key or self._request.change_id:
+            is_split = half_s >= KEYED_ATTEMPT_S_MIN
         if is_split and self._request.is_open_ended:
             return self._now_s() + 2 * half_s * OPEN_ENDED_SHARE
         return self.deadline_s - half_s if is_split else self.deadline_s
@@ -153,15 +160,14 @@ class RetryPolicy:
             self._pool.last_rate_limit = self._now_s(), error
             may_retry = request.waits_for_rate_limit or self.may_be_applied
         if isinstance(error, OutcomeUnknown):
-            self.may_be_applied = True
-            may_retry = request.may_repeat or self.key is not None
+            may_retry = self._note_unknown_outcome(endpoint, error)
         if may_mistake_retry(request, error):  # Another node may recognise the request.
             self.error = error
             self.not_before_s[endpoint] = math.inf
             return
         if self._is_in_doubt:
             is_final = is_replay or error.fields.get("interrupted") or error.code == "idempotency-key-reused"
-            if isinstance(error, ConditionFailed) or is_final:
+            if (isinstance(error, ConditionFailed) and self.key) or is_final:
                 raise error
             if not may_retry and not rejects_idempotency_key(error):
                 raise self._unknown_outcome_error(error) from error
@@ -180,6 +186,14 @@ class RetryPolicy:
         if self.error is None or not isinstance(error, NoNodeReachable) or isinstance(self.error, NoNodeReachable):
             self.error = error
         self._schedule_retry(endpoint, error)
+
+    def _note_unknown_outcome(self, endpoint: str, error: OutcomeUnknown) -> bool:
+        """Record that an attempt may have been applied, and return True if a retry can find out."""
+        self.may_be_applied = True
+        if self._request.change_id is None:
+            return self._request.may_repeat or self.key is not None
+        was_retry, self.only_endpoint = self.only_endpoint is not None, endpoint
+        return not was_retry or error.status is None or is_foreign(error)  # A node that cannot tell now never will.
 
     def _schedule_retry(self, endpoint: str, error: KvstoreError) -> None:
         self._delays_s[endpoint] = BACKOFF.next_delay_s(self._delays_s.get(endpoint, BACKOFF.first_s))
@@ -241,8 +255,8 @@ class RetryPolicy:
 
     @property
     def _is_in_doubt(self) -> bool:
-        """Return True if the write may have been applied, and a retry with its idempotency key can find out."""
-        return self.may_be_applied and self.key is not None
+        """Return True if the write may have been applied, and a retry with its idempotency key or id can find out."""
+        return self.may_be_applied and (self.key is not None or self.only_endpoint is not None)
 
     def _unknown_outcome_error(self, last: KvstoreError) -> OutcomeUnknown:
         reasons = [self._describe_endpoints()] if last.status is None else []
@@ -252,9 +266,10 @@ class RetryPolicy:
         reason = "; ".join(reasons)
         is_request_id = (self.key or "").startswith(request_ids.PREFIX)
         when = "immediately (later writes to the key can erase its result)" if is_request_id else "within ten minutes"
+        advice = f"To find out, repeat the same request {when} with the idempotency key {self.key}"
         detail = (
             f"Outcome unknown: the write was sent but no node confirmed it ({reason}). The write may or may not have "
-            f"been applied. To find out, repeat the same request {when} with the idempotency key {self.key}"
+            f"been applied. {advice if self.key else 'A second call could apply it twice.'}"
         )
         fields = {**last.fields, "outcome": "unknown", "idempotency_key": self.key}
         status = last.status if isinstance(last, OutcomeUnknown) else None

@@ -56,7 +56,9 @@ def route_of(
         raw = path[len(KEYS) :]
         return Destination(unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary)
     if path.startswith(ATOMIC_PATHS):
-        return Destination(unquote_to_bytes(path.split("/", 3)[3]), True)
+        return Destination(
+            unquote_to_bytes(path.split("/", 3)[3]), query.get("consistency", Level.STRONG) == Level.STRONG
+        )
     for prefix, internal_key in _INTERNAL_KEY_ROUTES:
         if path.startswith(prefix):
             return Destination(internal_key(unquote(path[len(prefix) :])), method not in _READS)
