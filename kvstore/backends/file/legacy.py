@@ -15,7 +15,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
 
 
-def validate_file_operation(operation: values.Operation, level: Level) -> ValidatedOp:
+def validate_file_operation(operation: values.TxnStep, level: Level) -> ValidatedOp:
     """Validate an operation like validate_operation(), but check its fields in the order that the file backend uses.
 
     The order decides which error an invalid operation gets. Older releases include that error in the hash that
