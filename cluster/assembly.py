@@ -124,7 +124,7 @@ class NodeComponents(ABC):
             cache_bytes_max: The size limit of the replica's record cache.
             clock_offset_max_s: The largest tolerated difference between the wall clocks of two nodes.
             disk_reserve_bytes: The free disk space below which the node becomes read-only.
-            hints_bytes_max: The size limit of hints and displaced writes together.
+            hints_bytes_max: The size limit of hints and displaced writes together, and also of the outbox.
             scrub_period_s: The period of the scrub.
             anti_entropy_interval_s: The time between two anti-entropy rounds.
             purge_after_s: The minimum age at which a tombstone is purged.
@@ -158,7 +158,7 @@ class NodeComponents(ABC):
             self.services, self.coordinator, self.primary.intent_waiters, self._unprepared_puts
         )
         self.sizes = ValueSizes(self.services)
-        self._build_routing()
+        self._build_routing(hints_bytes_max)
         self._build_recovery(directory_identity, scrub_period_s)
         self._build_snapshots_and_heartbeats(data_directory)
         self._build_repair(anti_entropy_interval_s, purge_after_s)
@@ -237,21 +237,28 @@ class NodeComponents(ABC):
         self.page = lister.page
         self.locks = ClusterLocks(self.services, self.primary, read=coordinator.read, page=self.page)
 
-    def _build_routing(self) -> None:
+    def _build_routing(self, outbox_bytes_max: int) -> None:
         # History dates an unrecorded write by its version, which must therefore not be older than the last policy.
         register = self.locks.registers.of(POLICIES_KEY)
         self.policies = Policies(self.services, self.coordinator.read, register, on_change=self.prepared.clear)
         self.history = HistoryService(self.services, self.policies, self.coordinator, self.page)
         router = RequestRouter(
-            self.services, self.coordinator, self.transactions, self.policies, self._clock_offset_max_s
+            self.services,
+            self.coordinator,
+            self.transactions,
+            self.policies,
+            self._clock_offset_max_s,
+            outbox_bytes_max,
         )
         self.enforcer = router.enforcer
+        self.outbox = router.outbox
         # These entry points are bound methods instead of wrappers, which saves one call per request.
         self.read = router.read
         self.begin_read = router.begin_read
         self.write = router.write
         self.begin_write = router.begin_write
         self.begin_writes = router.begin_writes
+        self.begin_change = router.outbox.begin_change
         self.transact = router.transact
         self.write_above = router.write_above
 
@@ -326,6 +333,7 @@ class NodeComponents(ABC):
             self.throttle,
             self.hints,
             self.displaced_writes,
+            self.outbox.acknowledged_count,
             partial(self.state_loss.rounds.ballot_upper_bound, margin=False),
             self.watches.needs_previous_epoch,
         )

@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 
 class UndeliveredWrites(NamedTuple):
-    """Statistics about the weak writes that a node stores for later delivery, as hints or as displaced writes."""
+    """The weak writes that a node stores for later delivery: as hints, as displaced writes or in its outbox."""
 
     waiting: int
     oldest_s: float
@@ -90,6 +90,8 @@ class ClusterNode(NodeComponents):
         self._tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
         self._tasks.spawn(self.policies.run(), "refresh the policies")
         self._tasks.spawn(self.history.run(), "remove old history entries")
+        self._tasks.spawn(self.outbox.delivery.run(), "deliver the outbox")
+        self._tasks.spawn(self.outbox.delivery.forget_bases(), "forget delivered changes")
         self.rebalancer.on_new_topology()
 
     def _before_heartbeat(self) -> None:
@@ -203,9 +205,10 @@ class ClusterNode(NodeComponents):
 
     def undelivered_writes(self) -> UndeliveredWrites:
         now_ms = self.ballots.now_ms()
-        stores = self.hints, self.displaced_writes
+        stores = self.hints, self.displaced_writes, self.outbox.store
         oldest_s = max(store.oldest_age_s(now_ms) for store in stores)
-        return UndeliveredWrites(len(self.hints) + len(self.displaced_writes), oldest_s, self.superseded_writes.count)
+        waiting = len(self.hints) + len(self.displaced_writes) + self.outbox.store.requests
+        return UndeliveredWrites(waiting, oldest_s, self.superseded_writes.count)
 
     def broken_links(self) -> list[BrokenLink]:
         """Return the broken links of this node and of the members that it reaches."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
@@ -14,8 +15,11 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.batch import OnOutcomes, report_single
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest, WriteOutcome, WriteRequest
+from kvstore.cluster.outbox.service import Outbox
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import unix_ms_of
@@ -35,6 +39,7 @@ class RequestRouter:
         transactions: TransactionService,
         policies: Policies,
         clock_offset_max_s: float,
+        outbox_bytes_max: int,
     ) -> None:
         self._services = services
         self._coordinator = coordinator
@@ -42,9 +47,20 @@ class RequestRouter:
         self._policies = policies
         self._clock_offset_max_s = clock_offset_max_s
         self.enforcer = PolicyEnforcer(services, policies, coordinator, self._execute)
+        self.outbox = Outbox(services, coordinator, policies, self.enforcer, self.transact, outbox_bytes_max)
+        self._outbox_keys = self.outbox.store.by_key
 
     async def read(self, request: ReadRequest) -> FencedReadOutcome:
         """Read a key, honouring the request's consistency level, fencing token and minimum version."""
+        if request.key not in self._outbox_keys:
+            return await self._read_replicas(request)
+        outcome: asyncio.Future[FencedReadOutcome | Exception] = asyncio.get_running_loop().create_future()
+        self.begin_read(request, partial(set_result_once, outcome))
+        if isinstance(found := await outcome, Exception):
+            raise found
+        return found
+
+    async def _read_replicas(self, request: ReadRequest) -> FencedReadOutcome:
         if request.fence is not None:
             return await self._coordinator.read_fenced(request, request.fence)
         if request.at_least:
@@ -53,10 +69,13 @@ class RequestRouter:
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
+        if request.key in self._outbox_keys and request.level is not Level.STRONG:
+            on_outcome = self.outbox.with_waiting_changes(request, on_outcome)
+            request = replace(request, ignores_intent=True)
         if request.fence is None and not request.at_least:
             self._coordinator.reader.begin_read(request, on_outcome)
         else:
-            self._services.tasks.spawn(_deliver(self.read(request), on_outcome), "read in several steps")
+            self._services.tasks.spawn(_deliver(self._read_replicas(request), on_outcome), "read in several steps")
 
     async def write(self, request: WriteRequest, author: Author | None = None) -> WriteOutcome:
         """Write or delete a key, honouring its policy and the request's consistency level and fencing token."""

@@ -170,7 +170,14 @@ class GroupCommit:
 
     def set_metadata(self, name: str, value: bytes) -> int:
         """Queue a write of one node metadata entry. Return the batch number."""
+        self._pending.drop_metadata.discard(name)
         self._pending.metadata[name] = value
+        return self._schedule_commit()
+
+    def drop_metadata(self, name: str) -> int:
+        """Queue the deletion of a node metadata entry, if it exists. Return the batch number."""
+        self._pending.metadata.pop(name, None)
+        self._pending.drop_metadata.add(name)
         return self._schedule_commit()
 
     def on_durable(self, ticket: int, callback: Callable[[], None]) -> None:
@@ -355,6 +362,7 @@ class GroupCommit:
 
 def _size(batch: StorageBatch) -> int:
     rows = len(batch.states) + len(batch.displaced) + len(batch.drop_displaced) + len(batch.metadata)
+    rows += len(batch.drop_metadata)
     return rows + len(batch.drop) + len(batch.hints) + len(batch.drop_hints) + batch.replaces_all_leaves
 
 

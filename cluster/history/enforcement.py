@@ -138,7 +138,7 @@ class PolicyEnforcer:
             request = replace(request, timeout_s=deadline_s - self._now_s())
         table = self._policies.table
         policies = {key: table.policy_of(key) for key, operation in request.operations if operation.writes}
-        operations = [(key, self._limit_growth(key, operation)) for key, operation in request.operations]
+        operations = [(key, self.limit_growth(key, operation)) for key, operation in request.operations]
         for key, operation in operations:
             action = operation.action
             if isinstance(action, SetAction) and policies[key].is_too_large(action.value):
@@ -155,13 +155,13 @@ class PolicyEnforcer:
         return outcome
 
     def violation_of(self, key: bytes, operation: AtomicOperation, reason: object) -> PolicyViolation | None:
-        """Return the violation if an increment failed only because of the range that _limit_growth() gave it.
+        """Return the violation if an increment failed only because of the range that limit_growth() gave it.
 
         An idempotency record stores such a failure as "out-of-range", so a replay needs this too.
         """
         if not (isinstance(reason, InvalidValue) and reason.reason == "out-of-range" and reason.number):
             return None
-        if self._limit_growth(key, operation) is operation or not _is_in_own_range(operation, reason.number):
+        if self.limit_growth(key, operation) is operation or not _is_in_own_range(operation, reason.number):
             return None
         return PolicyViolation(key, self._policies.table.policy_of(key).value_bytes_max)
 
@@ -173,7 +173,7 @@ class PolicyEnforcer:
         coverage = {key: self._policies.table.coverage_of(key) for key in keys}
         return Recording(coverage, author, context.ballots.now_ms, min(protocols) >= HISTORY_PAGES_PROTOCOL)
 
-    def _limit_growth(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
+    def limit_growth(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
         """Return an operation that fails instead of exceeding its key's size limit. A counter gets a range for that."""
         action = operation.action
         if not isinstance(action, AddAction):

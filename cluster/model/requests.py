@@ -127,6 +127,8 @@ class ReadRequest(msgspec.Struct, frozen=True, gc=False):
     """A fencing token that the key must store before the read returns. Only strong reads may have one."""
     at_least: int = 0
     """The minimum version that the read may return."""
+    ignores_intent: bool = False
+    """True if a weak read returns the old value of a locked key, without asking whether the transaction committed."""
 
 
 class ListRequest(msgspec.Struct, frozen=True, gc=False):
@@ -160,6 +162,8 @@ class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of replicas whose replies the result is based on."""
     replicas: tuple[str, ...]
     """The names of the replicas that replied."""
+    is_estimate: bool = False
+    """True if the record includes changes from this node's outbox. No replica has or will have its version."""
 
 
 class WriteOk(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):

@@ -61,6 +61,7 @@ class Rebalancer:
         throttle: Throttle,
         hints: HintedHandoff,
         displaced_writes: DisplacedWrites,
+        count_waiting_changes: Callable[[], int],
         ballot_upper_bound: Callable[[], int],
         are_watches_behind: Callable[[], bool],
     ) -> None:
@@ -71,6 +72,7 @@ class Rebalancer:
         self._throttle = throttle
         self._ballot_upper_bound = ballot_upper_bound
         self._hints = hints
+        self._count_waiting_changes = count_waiting_changes
         self._displaced_writes = displaced_writes
         self._now_s = services.context.clock.monotonic_s
         self.source = PartitionSource(services, throttle)
@@ -149,6 +151,7 @@ class Rebalancer:
     def _progress_reply(self, topology: Topology, request: ProgressRequest) -> ProgressReply:
         services = self._services
         stream = self._stream
+        is_leaving = int(services.node_id in topology.leaving)
         is_quiet = all(run.epoch >= topology.epoch for run in services.context.deadlines)
         return ProgressReply(
             health_flags=services.health.flags,
@@ -158,7 +161,7 @@ class Rebalancer:
             unreachable=[
                 node_id for node_id in topology.by_node_id if not services.context.transport.is_alive(node_id)
             ],
-            pending_writes=self._count_pending_writes(topology, request) if services.node_id in topology.leaving else 0,
+            pending_writes=is_leaving and self._count_pending_writes(topology, request) + self._count_waiting_changes(),
             progress=stream.fractions_done if stream else {},
             keys=stream.checkpoint.keys if stream else 0,
             bytes=stream.checkpoint.bytes if stream else 0,

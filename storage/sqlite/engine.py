@@ -464,6 +464,8 @@ class SqliteEngine:
         if isinstance(outcome, int):
             self.commit_sequence = outcome
             self.metadata.update(batch.metadata)
+            for name in batch.drop_metadata:
+                self.metadata.pop(name, None)
             update.finish()
             self._ranges.cache.note_purged(batch.drop)
             self._journal.on_committed(plan)

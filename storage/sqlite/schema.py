@@ -382,6 +382,7 @@ SELECT_VERSION_3_JOURNAL = "SELECT number, content, checksum FROM state_journal 
 
 DROP_DISPLACED = "DELETE FROM kept_aside WHERE key = ? AND origin = ?"
 SET_METADATA = "INSERT OR REPLACE INTO facts (name, value, checksum) VALUES (?, ?, ?)"
+DROP_METADATA = "DELETE FROM facts WHERE name = ?"
 SELECT_METADATA = "SELECT name, value, checksum FROM facts"
 INSERT_DIRECTORY = "INSERT INTO folder (only_row, incarnation, commit_sequence, checksum) VALUES (1, ?, ?, ?)"
 SELECT_DIRECTORY = "SELECT incarnation, commit_sequence, checksum FROM folder"

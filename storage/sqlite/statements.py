@@ -59,6 +59,7 @@ def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int | None) -
     statements += [
         (schema.SET_METADATA, (name, value, metadata_checksum(name, value))) for name, value in batch.metadata.items()
     ]
+    statements += [(schema.DROP_METADATA, (name,)) for name in batch.drop_metadata]
     if MEMBERS_CHANGED_METADATA in batch.metadata:
         statements.append((f"PRAGMA user_version = {schema.MEMBERS_CHANGED_VERSION}", ()))
     return statements

@@ -33,6 +33,10 @@ from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.coverage import Coverage
 from kvstore.cluster.model.history import History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent
+from kvstore.cluster.model.outbox import Base
+from kvstore.cluster.outbox import delivery
+from kvstore.cluster.outbox.service import Outbox
+from kvstore.cluster.outbox.store import OutboxStore
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.protocol.quorum import JointVotes
@@ -52,7 +56,7 @@ from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import NONE
-from tests.simulation import coordinator_failures, mutant_patches, partitions, scenarios, weak_races
+from tests.simulation import coordinator_failures, mutant_patches, outbox_clients, partitions, scenarios, weak_races
 from tests.simulation.history import Violation
 from tests.simulation.options import SimulationOptions, draw_partition_options
 from tests.simulation.runner import run_seed
@@ -153,6 +157,9 @@ _BLOCKS = replace(
 _PROGRESS = replace(draw_partition_options(0, "progress"), nodes=3, keys=2, delay_s=0.016)
 _LATER_WRITE = replace(_PROGRESS, keys=6, partition_client="later write")
 _SCRIPTED_PARTITION = replace(_PROGRESS, partition_client="", timeout_s=5.0)
+_OUTBOX = replace(
+    PARTITIONED, clients=0, outbox_clients=3, think_s=0.3, kills_rate=0.4, down_s=0.3, sweep_every_s=5.0, tail=0.05
+)
 _REQUEST_IDS = replace(ROUGH, request_ids=1.0)
 _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
@@ -788,6 +795,49 @@ MUTANTS = (
         "Keys get two primaries, and their writes fail.",
         lambda: [patch.object(PeerHealth, "is_unreachable", property(lambda _: False, lambda *_: None), create=True)],
         _PROGRESS,
+    ),
+    Mutant(
+        "outbox-marker-not-read",
+        "After a failed delivery, a node reads the marker and removes the changes that it covers.",
+        "A change is applied twice.",
+        lambda: [patch.object(delivery.Delivery, "_remove_delivered", mutant_patches.learn_markers_only)],
+        _OUTBOX,
+    ),
+    Mutant(
+        "outbox-adds-to-sent-change",
+        "No increment is added to a change that may have been sent.",
+        "The increment is lost.",
+        lambda: [patch.object(OutboxStore, "_is_open", lambda *_: True)],
+        _OUTBOX,
+    ),
+    Mutant(
+        "outbox-estimate-from-replica",
+        "While a delivery is in doubt, an estimate starts from the record from before it.",
+        "A weak read counts a change twice.",
+        lambda: [patch.object(Base, "or_newer", lambda self, current: current)],
+        _OUTBOX,
+    ),
+    Mutant(
+        "outbox-base-forgotten",
+        "After a delivery, an estimate starts from its result until the replica has that too.",
+        "A weak read misses a change.",
+        lambda: [patch.object(Base, "or_newer", lambda self, current: self.record if self.is_in_doubt else current)],
+        _OUTBOX,
+    ),
+    Mutant(
+        "outbox-marker-shared-by-processes",
+        "Each process numbers its changes under a marker of its own.",
+        "After a restart, new changes count as delivered.",
+        lambda: [patch.object(delivery.Delivery, "_marker_key", mutant_patches.marker_of_the_node)],
+        _OUTBOX,
+    ),
+    Mutant(
+        "outbox-left-behind",
+        "A leaving node delivers its changes first.",
+        "Acknowledged changes leave with the node.",
+        lambda: [patch.object(Outbox, "acknowledged_count", lambda self: 0)],
+        scenarios.ONE_SPARE,
+        outbox_clients.leave_with_waiting_changes,
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

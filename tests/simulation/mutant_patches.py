@@ -22,6 +22,7 @@ from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.membership.epochs import abort_change
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.changes import PutChange
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Entry, History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, txn_record_of
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
@@ -334,3 +335,15 @@ def trim_and_stay_complete(self: History, *arguments: Any) -> History:
 
 def keep_ballots_across_policies(self, services, read, register, on_change, original=Policies.__init__) -> None:
     original(self, services, read, register, lambda: None)
+
+
+async def learn_markers_only(self: Any, batch: Any) -> bool:
+    """Read the markers of a batch, but keep the changes that they cover."""
+    ids = [(changes[0].run, partition) for partition, changes in batch.changes.items()]
+    records = await self._read([self._marker_key(*marker) for marker in ids], Level.STRONG)
+    self._markers |= {marker: int(record.value) if record else 0 for marker, record in zip(ids, records, strict=True)}
+    return False
+
+
+def marker_of_the_node(self: Any, run: int, partition: int) -> bytes:
+    return b"\0outbox/%d/%d" % (self._services.node_id, partition)

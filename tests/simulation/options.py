@@ -58,6 +58,8 @@ class SimulationOptions:
     """The share of strong single-key writes that have a request id, and are retried and duplicated."""
     race_clients: int = 0
     """Clients that race weak writes against atomic operations (see weak_races.py)."""
+    outbox_clients: int = 0
+    """Clients that increment and append at the weak level (see outbox_clients.py)."""
     partition_client: str = ""
     """With "progress" or "later write", the run has that client of partitions.py."""
     backups: float = 0.0
@@ -169,10 +171,13 @@ class SimulationOptions:
 
 
 def draw_options(seed: int) -> SimulationOptions:
-    """Return the options of a seed. A quarter of all seeds have history clients, and a tenth a lasting partition."""
+    """Return the options of a seed. A quarter have history clients, another outbox clients, and some a lasting cut."""
     if seed % 10 == 9:
         return draw_partition_options(seed, "progress" if seed % 20 == 9 else "later write")
     options = _draw_options_without_history(seed)
+    if seed % 4 == 0:
+        moved = max(options.move_bytes_per_s, 20_000)
+        return replace(options, outbox_clients=3, move_bytes_per_s=moved, sweep_every_s=min(options.sweep_every_s, 10))
     if seed % 4 != 2:
         return options
     random = Random(f"history of {seed}")

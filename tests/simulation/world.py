@@ -47,6 +47,7 @@ from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
 from tests.simulation.network import ADDRESS, FIRST_PORT, LinkConditions, SimulatedNetwork, host_of
 from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
+from tests.simulation.outbox_clients import Change, OutboxClient
 from tests.simulation.trace import Trace
 from tests.simulation.transaction_checks import TransactionHistory
 from tests.simulation.transaction_clients import TransactingLockClient, TransactionClient
@@ -81,6 +82,7 @@ class SimulatedWorld:
     reported_fences: list[tuple[str, int, float]] = field(default_factory=list)
     """The (key, fencing token, time) of each rejection that reported a higher fencing token."""
     races: list[Race] = field(default_factory=list)
+    changes: list[Change] = field(default_factory=list)
     is_rolled_back: bool = False
     """Whether a node runs on an older copy of its data directory, and has not yet recovered."""
     script: Script | None = None
@@ -252,6 +254,10 @@ class SimulatedWorld:
                 TransactionClient(self, f"t{number}", self._random.getrandbits(64))
                 for number in range(options.transaction_clients)
             ),
+            *(
+                OutboxClient(self, f"w{number}", self._random.getrandbits(64))
+                for number in range(options.outbox_clients)
+            ),
             *(RaceClient(self, f"r{number}", self._random.getrandbits(64)) for number in range(options.race_clients)),
             *(
                 HistoryClient(self, f"y{number}", self._random.getrandbits(64))
@@ -335,6 +341,8 @@ class SimulatedWorld:
                 return f"{machine.name} has not yet heard that all members are healthy"
             if len(node.displaced_writes) or len(node.hints):
                 return f"{machine.name} has {len(node.displaced_writes)} displaced writes and {len(node.hints)} hints"
+            if node.outbox.store.requests:
+                return f"{machine.name} has {node.outbox.store.requests} waiting changes"
             if len(node.context.deadlines):
                 return f"{machine.name} has {len(node.context.deadlines)} protocol runs in progress"
             if len(node.locks.proxy):
@@ -412,6 +420,8 @@ class SimulatedWorld:
             result = await TransactionClient(self, "last", 0).snapshot("last", FINAL_READ_TIMEOUT_S)
             if not isinstance(result, TxnApplied):
                 raise Violation(f"Cannot read the accounts after the cluster has converged: {result}")
+        if self.changes:
+            await OutboxClient(self, "last", 0).read_everything(FINAL_READ_TIMEOUT_S)
         if self.options.history_clients:
             await HistoryClient(self, "last", 0).read_everything(FINAL_READ_TIMEOUT_S)
 

@@ -103,6 +103,8 @@ class MemoryDirectory:
         for displaced_id in batch.drop_displaced:
             self.displaced_writes.pop(displaced_id, None)
         self.metadata.update(batch.metadata)
+        for name in batch.drop_metadata:
+            self.metadata.pop(name, None)
         if batch.metadata.get(LOG_TRUNCATED_METADATA) == b"":
             self.log_truncation_reason = None
         self.commit_sequence += 1

@@ -176,7 +176,7 @@ class KeyReader:
         if record is None or not (record.expires_at_ms or record.content_type == INTENT_TYPE):
             on_outcome(ReadOk(record, len(replicas), replicas))
             return
-        if (intent := intent_of(record)) is None or intent.after is None:
+        if (intent := intent_of(record)) is None or intent.after is None or request.ignores_intent:
             on_outcome(ReadOk(self.visible_record(request.key, record), len(replicas), replicas))
             return
 

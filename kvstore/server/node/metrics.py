@@ -125,7 +125,7 @@ class ClusterMetrics:
         displaced = cluster.displaced_writes
         gauge(
             "kvstore_undelivered_writes",
-            "The number of weak writes that this node stores for later delivery, as hints or as displaced writes.",
+            "The number of weak writes that this node stores for later delivery, including increments and appends.",
             lambda: cluster.undelivered_writes().waiting,
         )
         gauge(
@@ -245,6 +245,11 @@ class ClusterMetrics:
             "kvstore_superseded_writes",
             "The number of weak writes that lost to a write from the other side of a network partition.",
             lambda: cluster.undelivered_writes().superseded,
+        )
+        counter(
+            "kvstore_dropped_changes",
+            "The number of acknowledged weak increments and appends that did not fit their key when they arrived.",
+            lambda: cluster.outbox.delivery.dropped,
         )
         counter(
             "kvstore_hints_dropped",

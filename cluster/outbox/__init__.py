@@ -1,0 +1,5 @@
+"""Increments and appends without a quorum. See "The outbox" in docs/design/protocol.md.
+
+service.py takes the changes and adds them to weak reads, store.py keeps them on disk, and delivery.py applies each of
+them exactly once.
+"""

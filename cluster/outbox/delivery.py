@@ -1,0 +1,307 @@
+"""Applies the waiting changes to their keys, each exactly once.
+
+The changes of a partition are delivered in order. An internal key in that partition, the *marker*, holds the number of
+the last delivered change of each process that took some. One transaction compares the marker, applies the next changes
+and raises the marker. After any failure or restart, the marker therefore says what has been applied, and a delayed
+transaction cannot apply it again. Partitions share transactions, but an unavailable one delays no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import takewhile
+
+import structlog
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.model.changes import Merge
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.keys import REGISTER_PREFIX, escape_key
+from kvstore.cluster.model.operations import (
+    AppendAction,
+    AtomicOperation,
+    OperationFailed,
+    OperationResult,
+    SetAction,
+    evaluate,
+)
+from kvstore.cluster.model.outbox import Base, WaitingChange, unexpired, with_changes
+from kvstore.cluster.model.requests import Condition, ConditionKind, ReadOk, ReadRequest, WriteOk
+from kvstore.cluster.outbox.store import OutboxStore
+from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
+from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted
+from kvstore.storage.ballot import NONE, unix_ms_of
+from kvstore.storage.keyspace import key_in_partition
+from kvstore.storage.record import Record
+
+MARKER_PREFIX = REGISTER_PREFIX + b"outbox/"
+PAUSE_S = 0.15
+"""The pause between two rounds of deliveries. Changes add up in that time, and other requests get at the keys."""
+TIMEOUT_S = 5.0
+BATCHES_MAX = 8
+BATCH_KEYS_MAX = 99
+BATCH_CHANGES_MAX = 2_000
+BATCH_BYTES_MAX = 2 << 20
+"""The limit on the values of a batch's keys, as far as this node knows their sizes. One key always fits."""
+BASE_MS_MIN = 2_000
+"""A key's base is kept for at least this long after a delivery, because a read may ask a replica that is behind."""
+LOG_INTERVAL_MS = 1_000
+log = structlog.get_logger()
+
+
+class _Failed(Exception):
+    """A step of a delivery did not get its quorum. The next round tries again."""
+
+
+@dataclass
+class _Batch:
+    changes: defaultdict[int, list[WaitingChange]] = field(default_factory=lambda: defaultdict(list))
+    """The oldest changes of each partition in the batch. Those of one partition come from one process."""
+    by_key: defaultdict[bytes, list[WaitingChange]] = field(default_factory=lambda: defaultdict(list))
+    size_bytes: int = 0
+    count: int = 0
+
+    @property
+    def is_full(self) -> bool:
+        has_keys = len(self.by_key) >= BATCH_KEYS_MAX
+        return has_keys or self.count >= BATCH_CHANGES_MAX or self.size_bytes >= BATCH_BYTES_MAX
+
+
+class Delivery:
+    def __init__(
+        self,
+        services: NodeServices,
+        store: OutboxStore,
+        coordinator: Coordinator,
+        transact: Callable[[TransactionRequest], Awaitable[TransactionOutcome]],
+        limit_growth: Callable[[bytes, AtomicOperation], AtomicOperation],
+        run_id: int,
+    ) -> None:
+        """`limit_growth` gives an operation the size limit of its key's policy, as `transact` does."""
+        self._services = services
+        self._store = store
+        self._read_key = coordinator.read
+        self._transact = transact
+        self._limit_growth = limit_growth
+        self._now_ms = services.context.ballots.now_ms
+        self._markers = {(run_id, partition): 0 for partition in range(services.topology().partitions)}
+        """The value of each marker that is known for certain, by process and partition."""
+        self._busy: set[int] = set()
+        self._batches = 0
+        self._logged_ms = 0
+        self.dropped = 0
+        """The number of acknowledged requests whose change did not fit its key, since this node started."""
+
+    async def run(self) -> None:
+        """Deliver changes until cancelled."""
+        store = self._store
+        while True:
+            await store.has_work.wait()
+            store.has_work.clear()
+            while store.by_partition:
+                for batch in self._next_batches():
+                    self._busy.update(batch.changes)
+                    self._batches += 1
+                    self._services.tasks.spawn(self._run_batch(batch), "deliver waiting changes")
+                await asyncio.sleep(PAUSE_S)
+
+    def _next_batches(self) -> Iterator[_Batch]:
+        store = self._store
+        batch = _Batch()
+        idle = [partition for partition in store.by_partition if partition not in self._busy]
+        for partition in sorted(filter(self._is_available, idle), key=lambda one: next(iter(store.by_partition[one]))):
+            if self._batches >= BATCHES_MAX:
+                break
+            self._fill(batch, partition)
+            if batch.is_full:
+                yield batch
+                batch = _Batch()
+        if batch.changes:
+            yield batch
+
+    def _is_available(self, partition: int) -> bool:
+        topology = self._services.topology()
+        alive = self._services.context.peer_health.writable(topology.replica_ids[partition])
+        return topology.votes[partition](alive) >= topology.majority
+
+    def _fill(self, batch: _Batch, partition: int) -> None:
+        waiting = self._store.by_partition[partition].values()
+        run = next(iter(waiting)).run
+        for change in takewhile(lambda change: change.run == run and not batch.is_full, waiting):
+            if change.key not in batch.by_key:
+                outbox = self._store.by_key[change.key]
+                known = outbox.cached[1] if outbox.cached else outbox.base and outbox.base.record
+                batch.size_bytes += len(known.value or b"") if known else 0
+            batch.changes[partition].append(change)
+            batch.by_key[change.key].append(change)
+            batch.count += 1
+        sent_up_to = self._store.sent_up_to
+        sent_up_to[partition] = max(sent_up_to[partition], batch.changes[partition][-1].number)
+
+    async def _run_batch(self, batch: _Batch) -> None:
+        try:
+            with suppress(_Failed):
+                if not await self._remove_delivered(batch) and not self._remove_expired(batch):
+                    await self._apply(batch)
+        finally:
+            self._busy.difference_update(batch.changes)
+            self._batches -= 1
+
+    def discard_expired(self) -> None:
+        for partition in self._store.by_partition.keys() - self._busy:
+            self._store.remove_expired(self._store.by_partition[partition].values(), self._now_ms())
+
+    def _remove_expired(self, batch: _Batch) -> bool:
+        """Discard the expired changes, and return True if no others remain in the batch."""
+        now_ms = self._now_ms()
+        for key, changes in list(batch.by_key.items()):
+            self._store.remove_expired(changes, now_ms)
+            batch.by_key[key] = [change for change in changes if not change.is_expired(now_ms)]
+            if not batch.by_key[key]:
+                del batch.by_key[key]
+        return not batch.by_key
+
+    async def _remove_delivered(self, batch: _Batch) -> bool:
+        """Read the markers that are in doubt, and remove the changes that they cover. Return True if there were any."""
+        ids = [(changes[0].run, partition) for partition, changes in batch.changes.items()]
+        unknown = [marker for marker in ids if marker not in self._markers]
+        records = await self._read([self._marker_key(*marker) for marker in unknown], Level.STRONG)
+        found = {marker: int((record and record.value) or 0) for marker, record in zip(unknown, records, strict=True)}
+        delivered = [
+            change
+            for (run, partition), number in found.items()
+            for change in self._store.by_partition.get(partition, {}).values()
+            if change.run == run and change.number <= number
+        ]
+        keys = list(dict.fromkeys(change.key for change in delivered))
+        self._finish(delivered, zip(keys, await self._read(keys, Level.STRONG), strict=True))
+        self._markers |= found
+        return bool(delivered)
+
+    async def _apply(self, batch: _Batch) -> None:
+        await self._store_bases(list(batch.by_key))
+        now_ms = self._now_ms()
+        operations = [(key, change.operation(now_ms)) for key in batch.by_key for change in _combine(batch.by_key[key])]
+        raised = {(changes[0].run, partition): changes[-1].number for partition, changes in batch.changes.items()}
+        marks = [(self._marker_key(*one), _mark(self._markers.pop(one), number)) for one, number in raised.items()]
+        majority = self._services.topology().majority
+        match await self._transact(TransactionRequest([*operations, *marks], majority, TIMEOUT_S, None, [])):
+            case TxnCompleted(TxnApplied(results)):
+                last = {key: result for (key, _), result in zip(operations, results, strict=False)}
+                records = [(key, self._record_after(batch.by_key[key], result, now_ms)) for key, result in last.items()]
+                self._finish([change for changes in batch.by_key.values() for change in changes], records)
+                self._markers |= raised
+            case TxnCompleted(OperationFailed()) if not await self._remove_delivered(batch):
+                await self._drop_unfit(batch)
+            case _:
+                pass
+
+    async def _store_bases(self, keys: Sequence[bytes]) -> None:
+        """Store each key's record from before the batch, and wait until that and the batch's changes are on disk."""
+        records = await self._read(keys, Level.WEAK)
+        # The transaction could miss a weak put that the changes followed, and its result would then supersede that put.
+        await asyncio.gather(
+            *(self._merge(key, one) for key, one in zip(keys, records, strict=True) if one and one.weak)
+        )
+        for key, current in zip(keys, records, strict=True):
+            record = self._store.by_key[key].start_from(current)
+            self._store.set_base(Base(key, record and record.without_fences(), is_in_doubt=True))
+        await self._services.commits.wait(self._services.commits.ticket)
+
+    async def _merge(self, key: bytes, record: Record) -> None:
+        context = self._services.context
+        merged: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
+        deadline_s = context.clock.monotonic_s() + TIMEOUT_S
+        majority = self._services.topology().majority
+        context.submit(
+            key, Merge(record.without_fences()), majority, deadline_s, lambda outcome: set_result_once(merged, outcome)
+        )
+        if not isinstance(await merged, WriteOk | ReadBackResult):
+            raise _Failed
+
+    def _record_after(self, changes: Sequence[WaitingChange], result: OperationResult, now_ms: int) -> Record | None:
+        """Return a key's record after a delivery. An append returns no value, so the value is then an estimate."""
+        start = self._store.by_key[changes[0].key].start_from(None)
+        record = result.returned_value or with_changes(start, _combine(changes), now_ms)
+        return record and replace(record, version=result.version, expires_at_ms=result.expires_at_ms)
+
+    def _finish(self, delivered: Iterable[WaitingChange], records: Iterable[tuple[bytes, Record | None]]) -> None:
+        for key, record in records:
+            self._store.set_base(Base(key, record and record.without_fences(), is_in_doubt=False))
+        for change in delivered:
+            self._store.remove(change, is_applied=True)
+
+    async def _drop_unfit(self, batch: _Batch) -> None:
+        """Drop all changes of the batch that do not fit their keys, so that the next attempt delivers the others."""
+        records = await self._read(list(batch.by_key), Level.STRONG)
+        now_ms = self._now_ms()
+        for (key, changes), found in zip(batch.by_key.items(), records, strict=True):
+            record = unexpired(found, now_ms)
+            for change in changes:
+                evaluated = evaluate([self._limit_growth(key, change.operation(now_ms))], record, NONE)
+                if isinstance(evaluated, OperationFailed):
+                    self._drop(change, getattr(evaluated.reason, "reason", ""))
+                else:
+                    record = evaluated.record
+
+    def _drop(self, change: WaitingChange, reason: str) -> None:
+        self._store.remove(change, is_applied=False)
+        self.dropped += change.requests
+        if self._now_ms() >= self._logged_ms + LOG_INTERVAL_MS:
+            self._logged_ms = self._now_ms()
+            message = "Dropped a weak increment or append that does not fit the key's value"
+            log.warning(message, key=escape_key(change.key), reason=reason, dropped_in_total=self.dropped)
+
+    async def forget_bases(self) -> None:
+        """Forget the keys without changes once a replica shows their deliveries, until cancelled."""
+        by_key = self._store.by_key
+        while True:
+            await asyncio.sleep(BASE_MS_MIN / 1000)
+            for key, outbox in list(by_key.items()):
+                base = outbox.base
+                version = base.record.version if base and base.record and not base.is_in_doubt else NONE
+                if outbox.changes or self._now_ms() - BASE_MS_MIN < unix_ms_of(version) <= self._now_ms():
+                    continue
+                with suppress(_Failed):
+                    (record,) = await self._read([key], Level.WEAK) if version else (None,)
+                    if version and record is None:  # The key's tombstone may have been purged.
+                        version = NONE if await self._read([key], Level.STRONG) == [None] else version
+                    if (record.version if record else NONE) >= version and outbox.base is base and not outbox.changes:
+                        self._store.forget(key)
+
+    async def _read(self, keys: Sequence[bytes], level: Level) -> list[Record | None]:
+        needed = self._services.topology().majority if level is Level.STRONG else 1
+        requests = [ReadRequest(key, level, needed, TIMEOUT_S, ignores_intent=True) for key in keys]
+        outcomes = await asyncio.gather(*map(self._read_key, requests))
+        if not all(isinstance(outcome, ReadOk) for outcome in outcomes):
+            raise _Failed
+        return [outcome.record for outcome in outcomes if isinstance(outcome, ReadOk)]
+
+    def _marker_key(self, run: int, partition: int) -> bytes:
+        return key_in_partition(b"%b%016x/" % (MARKER_PREFIX, run), partition, self._services.topology().partitions)
+
+
+def _mark(before: int, after: int) -> AtomicOperation:
+    """Return the operation that raises a marker, and fails unless the marker has the value `before`."""
+    action = SetAction(b"%d" % after)
+    return AtomicOperation(action, equals=b"%d" % before) if before else AtomicOperation(action, _IF_ABSENT)
+
+
+_IF_ABSENT = Condition(ConditionKind.IF_ABSENT)
+
+
+def _combine(changes: Sequence[WaitingChange]) -> list[WaitingChange]:
+    """Combine the neighbouring appends of a key, because each operation copies the whole value."""
+    combined = [changes[0]]
+    for change in changes[1:]:
+        is_append = type(change.action) is AppendAction
+        combined[-1:] = [both] if is_append and (both := combined[-1].combined_with(change)) else [combined[-1], change]
+    return combined
