@@ -11,17 +11,20 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct
 
-from kvstore.api.operations import OPERATIONS
+from kvstore.api.operations import INCR, OPERATIONS
 
 
 class BatchOperation(Struct, forbid_unknown_fields=True, gc=False):
-    """One get, put or delete in a batch.
+    """One operation in a batch.
 
     Do not change the order of the fields. A node computes the idempotency fingerprint of a batch from the bytes of the
     request body, so every release of the client must encode a batch in the same way.
     """
 
-    op: Annotated[Literal["get", "put", "delete"], Meta(description="`get`, `put` or `delete`.")]
+    op: Annotated[
+        Literal["get", "put", "delete", "incr", "append"],
+        Meta(description="`get`, `put`, `delete`, `incr` or `append`."),
+    ]
     key: Annotated[str, Meta(description="The key as plain text, not percent-encoded.")]
     ttl: Annotated[str | UnsetType, Meta(extra_json_schema={"use": "time to live"})] = UNSET
     value: Annotated[str | UnsetType, Meta(description="The value to write, as text.")] = UNSET
@@ -41,6 +44,9 @@ class BatchOperation(Struct, forbid_unknown_fields=True, gc=False):
             extra_json_schema={"use": "fence text"},
         ),
     ] = UNSET
+    by: Annotated[int | UnsetType, Meta(description=INCR.integers["by"])] = UNSET
+    min: Annotated[int | UnsetType, Meta(description=INCR.integers["min"])] = UNSET
+    max: Annotated[int | UnsetType, Meta(description=INCR.integers["max"])] = UNSET
 
 
 class _TxnOptions(BatchOperation):

@@ -177,7 +177,9 @@ GETSET = OperationSpec(
 )
 
 ATOMIC: tuple[OperationSpec[Any], ...] = (INCR, APPEND, TOUCH, GETSET)
-"""The operations that depend on the key's current value. Each has its own route, and a batch does not accept them."""
+"""The operations that depend on the key's current value. Each has its own route."""
+CHANGES: tuple[OperationSpec[Any], ...] = (INCR, APPEND)
+"""The atomic operations that also work at the weak and eventual levels, and in a batch."""
 ATOMIC_PATHS = tuple(spec.path for spec in ATOMIC)
 _ALL: tuple[OperationSpec[Any], ...] = (GET, PUT, DELETE, *ATOMIC)
 OPERATIONS = {spec.name: spec for spec in _ALL}

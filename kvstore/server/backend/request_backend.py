@@ -14,6 +14,7 @@ from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks.register import NotChanged, Register
+from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.model.requests import (
     ListOutcome,
@@ -146,6 +147,13 @@ class NodeBackend:
             on_outcome(self._unavailable(request.needed))
         else:
             self._cluster.begin_write(request, on_outcome, author)
+
+    def begin_change(self, request: ChangeRequest, on_outcome: Callable[[Any], None]) -> None:
+        """Store a weak or eventual increment or append in the outbox. `on_outcome` is called as by begin_write()."""
+        if not self._state.is_serving:
+            on_outcome(self._unavailable(1))
+        else:
+            self._cluster.begin_change(request, on_outcome)
 
     def begin_writes(
         self,

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.api import paths
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
-from kvstore.api.operations import ATOMIC, ATOMIC_PATHS, DELETE, GET, PUT, TOUCH, OperationSpec
+from kvstore.api.operations import ATOMIC, ATOMIC_PATHS, CHANGES, DELETE, GET, PUT, TOUCH, OperationSpec
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.authorization import Requirement, Scope, permissions_of
 from kvstore.server.http.admission.overload import NODE, VITAL
@@ -24,6 +24,7 @@ from kvstore.server.http.handlers import (
     snapshots,
     status,
     tokens,
+    weak_changes,
 )
 from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
@@ -105,7 +106,7 @@ def _key_routes(service: HttpService) -> RouteGroup:
     kv = KeyHandlers(service)
 
     def requires(spec: OperationSpec[Any]) -> Requirement:
-        return Requirement(Scope.NAME, permissions_of(spec), allows_offline=spec in (GET, PUT, DELETE))
+        return Requirement(Scope.NAME, permissions_of(spec), allows_offline=spec in (GET, PUT, DELETE, *CHANGES))
 
     def write(
         spec: OperationSpec[Any], serve: Callable[[RequestContext], Awaitable[Response | None]], **more: Any
@@ -120,7 +121,9 @@ def _key_routes(service: HttpService) -> RouteGroup:
         paths.KEYS: _get_and_head(get) | write(PUT, kv.put, serve_fast=kv.begin_put) | write(DELETE, kv.delete)
     }
     for spec in ATOMIC:
-        routes[spec.path] = write(spec, partial(atomic_operations.serve, spec), check_headers=_accepts_json)
+        serve = partial(weak_changes.serve if spec in CHANGES else atomic_operations.serve, spec)
+        begin = partial(weak_changes.begin, spec) if spec in CHANGES else None
+        routes[spec.path] = write(spec, serve, check_headers=_accepts_json, serve_fast=begin)
     routes[TOUCH.path] = {TOUCH.method: renewable(routes[TOUCH.path][TOUCH.method])}
     routes[f"{paths.HISTORY}/"] = {
         **_get_and_head(Route(history.list_entries, READ_NAME, "page", parsers["history"], decode_key, _no_body)),

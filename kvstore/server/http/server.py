@@ -30,6 +30,7 @@ from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
 from kvstore.server.http.file_limits import connections_max, sockets_max
 from kvstore.server.http.handlers.watch import WatchStreams
+from kvstore.server.http.idempotency.change_ids import ChangeIds
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import query_parsers
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
@@ -120,6 +121,7 @@ class HttpServer:
             audit=audit,
             tasks=self._tasks,
             budget=ValueBudget(backend, view, config.value_bytes_max, wall_ms),
+            change_ids=ChangeIds(str(config.advertised_http)),
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
         guard = RequestGuard(own_hosts, config.allowed_hosts, self._member_hosts, self.service.scheme)

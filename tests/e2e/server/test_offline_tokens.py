@@ -17,6 +17,7 @@ from tests.support.tokens import ROOT_TOKEN, call_with_token
 WEAK_PATH = "/v1/kv/app/none?consistency=weak"
 JSON = {"Content-Type": "application/json"}
 PUT_OPERATION = json.dumps({"operations": [{"op": "put", "key": "app/batched", "value": "1"}]}).encode()
+INCR_OPERATION = json.dumps({"operations": [{"op": "incr", "key": "app/batched"}]}).encode()
 TOKEN_OPTIONS = {
     "site": {"offline": "24h"},
     "plain": {},
@@ -97,6 +98,8 @@ def test_no_weak_read_fails_while_the_token_table_expires(node: IsolatedNode) ->
         ("GET", "/v1/kv?prefix=app/", None, {}),
         ("GET", "/v1/count?prefix=app/", None, {}),
         ("POST", "/v1/batch", PUT_OPERATION, JSON),
+        ("POST", "/v1/incr/app/counter?consistency=weak", None, {}),
+        ("POST", "/v1/append/app/log?consistency=eventual", b"1", {}),
         ("HEAD", "/v1/watch?prefix=app/", None, {}),
         ("GET", "/v1/whoami", None, {}),
         ("GET", "/v1/cluster", None, {}),
@@ -118,7 +121,9 @@ def test_offline_token_is_accepted_for_requests_that_need_no_majority(
         ("PUT", "/v1/kv/app/a", b"1", {"Idempotency-Key": "once"}),
         ("POST", "/v1/batch", PUT_OPERATION, JSON | {"Idempotency-Key": "once"}),
         ("POST", "/v1/txn?consistency=weak", PUT_OPERATION, JSON),
-        ("POST", "/v1/incr/app/a?consistency=weak", None, {}),
+        ("POST", "/v1/incr/app/a", None, {}),
+        ("POST", "/v1/incr/app/a?consistency=weak", None, {"Idempotency-Key": "once"}),
+        ("POST", "/v1/batch", INCR_OPERATION, JSON),
         ("GET", "/v1/locks/app/a", None, {}),
         ("GET", "/v1/tokens", None, {}),
     ],

@@ -57,7 +57,10 @@ class Keys(Timeline):
     # -- transactions ----------------------------------------------------------------------------------------------
 
     def transact(self, operations: list[Operation], level: str = "strong") -> list[Any]:
-        """Apply all operations or none. Each sees the effects of those before it."""
+        """Apply all operations or none. Each sees the effects of those before it.
+
+        A weak increment or append has the effect of a strong one once it is delivered, but its version is an estimate.
+        """
         commit = Commit(len(self.states), self.now)
         versions = {operation.key: self.new_version(operation.key) for operation in operations if operation.writes}
         changes: dict[str, Change] = {}
@@ -80,7 +83,8 @@ class Keys(Timeline):
                 if operation.kind != "touch" and len(changes[key].value or b"") > self.state.size_limit(key):
                     errors.append("TooLarge")
             if operation.kind != "compare":
-                results.append(self._result(operation, old, changes.get(key)))
+                is_estimate = level != "strong" and operation.kind == "append"
+                results.append({"key": key} if is_estimate else self._result(operation, old, changes.get(key)))
         if errors:
             self.doubtful_fences |= {(*name, number) for name, number in fences.items()}
             raise Refused(*errors)
@@ -99,7 +103,8 @@ class Keys(Timeline):
             errors.append("NotAllowed")
         if operation.fence and not self.may("lock", operation.fence[0]):
             errors.append("NotAllowed")
-        if level != "strong" and (operation.fence or operation.condition or operation.keep_ttl):
+        is_bounded = operation.min is not None or operation.max is not None
+        if level != "strong" and (operation.fence or operation.condition or operation.keep_ttl or is_bounded):
             errors.append("NeedsStrong")
         if level != "strong" and operation.writes and self.state.history_policy(key):
             errors.append("BadRequest")

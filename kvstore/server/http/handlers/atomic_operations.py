@@ -26,7 +26,10 @@ from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import (
     Action,
+    AddAction,
+    AppendAction,
     AtomicOperation,
+    InvalidValue,
     OperationFailed,
     OperationResult,
     SetAction,
@@ -65,6 +68,7 @@ from kvstore.server.http.parsing.conditions import (
 from kvstore.server.http.parsing.media_types import content_type_to_store, reject_content_encoding
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.failures import READ_BEFORE_RETRY, failure_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import format_receipt
@@ -75,24 +79,32 @@ from kvstore.storage.request_log import RequestId
 JsonObject = dict[str, Any]
 
 
-async def _parse_action(spec: OperationSpec[Any], context: RequestContext) -> Action:
-    """Read the request body, and build the operation's action from the body and the query."""
-    limit = context.service.value_bytes_max
-    content_type = ""
-    if spec.has_value:
-        reject_content_encoding(context.request.headers)
-        content_type = content_type_to_store(context.request.headers)
-    body = await context.read_body(limit if spec.has_value or spec.integers else 0)
+async def parse_action(spec: OperationSpec[Any], context: RequestContext) -> Action:
+    """Read the request body, and build the operation's action. Invalid headers are rejected before the body is read."""
+    content_type = content_type_of(spec, context)
+    body = await context.read_body(context.service.value_bytes_max if spec.has_value or spec.integers else 0)
+    return action_of(spec, context, body, content_type)
+
+
+def content_type_of(spec: OperationSpec[Any], context: RequestContext) -> str:
+    if not spec.has_value:
+        return ""
+    reject_content_encoding(context.request.headers)
+    return content_type_to_store(context.request.headers)
+
+
+def action_of(spec: OperationSpec[Any], context: RequestContext, body: bytes, content_type: str) -> Action:
+    """Build the operation's action from the request's body and query. Raises BadRequest."""
     if body and spec.integers and not spec.has_value:
         advice = f"give the amount in the query, as in ?{next(iter(spec.integers))}=5"
         raise invalid_parameter("body", f"{spec.noun} takes no request body; {advice}")
-    params = context.params
+    params, limit = context.params, context.service.value_bytes_max
     return validation.action(spec, Operands(body, content_type, params.keep_ttl, dict(params.integers), limit))
 
 
 async def serve(spec: OperationSpec[Any], context: RequestContext) -> Response:
     """Handle a request to the route of an atomic operation."""
-    return await write(context, await _parse_action(spec, context))
+    return await write(context, await parse_action(spec, context))
 
 
 async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
@@ -100,8 +112,8 @@ async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
     found = None
     if spec.has_value:  # A body above this node's limit is read only if there is a record to compare it with.
         found = await atomic_writes.read(context, context.name)
-        await context.read_body(VALUE_BYTES_CEILING)  # The context keeps the body for _parse_action().
-    edit, preconditions = _edit_of(context, await _parse_action(spec, context))
+        await context.read_body(VALUE_BYTES_CEILING)  # The context keeps the body for parse_action().
+    edit, preconditions = edit_of(context, await parse_action(spec, context))
     fingerprints = atomic_writes.fingerprints_of_write(context, context.name, edit, preconditions)
     queue_ticket_from_headers(context.request.headers)  # An invalid request gets no replay.
     sessions.attach(context)
@@ -112,11 +124,11 @@ async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
 async def write(context: RequestContext, action: Action) -> Response:
     """Run an atomic operation on the key in the request's path, if the conditions in the request's headers hold."""
     key = context.name
-    edit, preconditions = _edit_of(context, action)
+    edit, preconditions = edit_of(context, action)
     level = context.params.level
     request_id = _request_id_of(context, action) if preconditions is None else None
     fingerprints = None if request_id else atomic_writes.fingerprints_of_write(context, key, edit, preconditions)
-    if not ((fingerprints or request_id) and isinstance(action, SetAction)):
+    if not ((fingerprints or request_id) and isinstance(action, SetAction | AddAction | AppendAction)):
         validation.require_strong("change that depends on the value", level, "written")
     if preconditions is not None:
         edit = replace(edit, condition=await _resolve_preconditions(context, preconditions))
@@ -127,7 +139,7 @@ async def write(context: RequestContext, action: Action) -> Response:
     return _response(context, edit, completed)
 
 
-def _edit_of(context: RequestContext, action: Action) -> tuple[AtomicOperation, Preconditions | None]:
+def edit_of(context: RequestContext, action: Action) -> tuple[AtomicOperation, Preconditions | None]:
     """Combine an action with the request's headers. Also return the conditions that the cluster cannot check."""
     headers, params = context.request.headers, context.params
     condition, preconditions = write_condition(headers, params.level)
@@ -138,10 +150,17 @@ def _edit_of(context: RequestContext, action: Action) -> tuple[AtomicOperation, 
 def _response(context: RequestContext, edit: AtomicOperation, completed: TxnCompleted) -> Response:
     assert edit.action is not None
     (result,) = results_of(context, [(context.name, edit)], completed)
-    counts = {"acks": len(completed.replicas), "replicas": context.service.view.topology.n}
-    fields = result_fields(context.name, edit.action, result) | {"consistency": Level.STRONG} | counts
-    etag = "" if edit.action == SetAction(None) else f'ETag: "{fields["version"]}"\r\n'
-    return json_response(fields, headers=etag + success_headers(context, completed))
+    headers = success_headers(context, completed)
+    return success_response(context, edit.action, result, Level.STRONG, len(completed.replicas), headers)
+
+
+def success_response(
+    context: RequestContext, action: Action, result: OperationResult, level: Level, acks: int, headers: str
+) -> Response:
+    fields = result_fields(context.name, action, result)
+    fields |= {"consistency": level, "acks": acks, "replicas": context.service.view.topology.n}
+    is_delete = type(action) is SetAction and action.value is None
+    return json_response(fields, headers=headers if is_delete else f'ETag: "{fields["version"]}"\r\n{headers}')
 
 
 def _needs_transaction(edit: AtomicOperation, result: object) -> bool:
@@ -245,11 +264,7 @@ def results_of(
     context.idempotency.has_record = True
     if isinstance(outcome := completed.result, OperationFailed):
         reason, verb = outcome.reason, outcome_verb(edit for _, edit in edits)
-        failed = context.service.backend.limit_append(*edits[outcome.index])
-        if violation := context.service.backend.violation_of(*edits[outcome.index], reason):
-            problem = failure_problem(violation, verb)
-        else:
-            problem = Problem.from_error(operation_error(failed, reason, verb))
+        problem = operation_problem(context.service, *edits[outcome.index], reason, verb)
         problem.receipt_header = _receipt(context, completed.replicas)
         problem.headers = REPLAYED * completed.is_replay
         problem.fields = {**problem.fields, **locations[outcome.index]}
@@ -261,6 +276,15 @@ def results_of(
         for (key, _), result in zip(edits, outcome.results, strict=True):
             context.session.record(key, result.version)
     return outcome.results
+
+
+def operation_problem(
+    service: HttpService, key: bytes, edit: AtomicOperation, reason: Conflict | InvalidValue, verb: str = "written"
+) -> Problem:
+    """Return the HTTP error for an operation whose condition failed, or that does not fit the key's value."""
+    if violation := service.backend.violation_of(key, edit, reason):
+        return failure_problem(violation, verb)
+    return Problem.from_error(operation_error(service.backend.limit_append(key, edit), reason, verb))
 
 
 def success_headers(context: RequestContext, completed: TxnCompleted) -> str:

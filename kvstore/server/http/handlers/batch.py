@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.cluster.model.consistency import Level
-from kvstore.server.http.handlers.batch_parsing import parse_batch, summarize
+from kvstore.server.http.handlers.batch_parsing import CHANGE_NAMES, parse_batch, summarize
 from kvstore.server.http.handlers.batch_run import prepare_run
 from kvstore.server.http.handlers.kv import reparse_query
 from kvstore.server.http.pipeline import sessions
@@ -26,6 +26,9 @@ async def post_batch(context: RequestContext) -> Response:
     sessions.reject(context)
     operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
     reparse_query(context)
+    is_weak_by_default = context.params.level is not Level.STRONG and "consistency=" not in context.query
+    if is_weak_by_default and any(summarize(operation).op in CHANGE_NAMES for operation in operations):
+        context.upgrade_to_strong()  # The node's default level never weakens an increment or an append.
     context.count_operations(len(operations))
     service = context.service
     params = context.params

@@ -1,4 +1,4 @@
-"""Parses the body of a batch request, and converts each operation to a read or write request."""
+"""Parses the body of a batch request, and converts each operation to a request for the cluster."""
 
 from __future__ import annotations
 
@@ -12,12 +12,22 @@ from msgspec import UNSET, Meta, Raw, Struct
 from kvstore.api import validation
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operation_json import BatchBody, BatchOperation
+from kvstore.api.operations import CHANGES, INCR
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import (
+    FencingToken,
     ReadRequest,
     WriteRequest,
 )
-from kvstore.server.http.handlers.operation_fields import parse_condition, parse_fence_field, parse_value, reject_fields
+from kvstore.server.http.handlers.operation_fields import (
+    parse_atomic,
+    parse_condition,
+    parse_fence_field,
+    parse_value,
+    reject_fields,
+)
 from kvstore.server.http.parsing.json_bodies import decode_json, reject_duplicate_fields
 from kvstore.server.http.parsing.json_outline import outline_of
 from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
@@ -48,6 +58,7 @@ ReceivedOperation = BatchOperation | Raw
 _decode_batch = msgspec.json.Decoder(BatchBody).decode
 _encode = msgspec.json.Encoder().encode
 _valid_content_type = lru_cache(64)(validation.content_type)
+CHANGE_NAMES = tuple(spec.name for spec in CHANGES)
 _PUT_ONLY_FIELDS = ("value", "value_base64", "content_type", "ttl")
 
 
@@ -56,6 +67,18 @@ class OperationSummary(Struct):
 
     op: Any = None
     key: Any = None
+
+
+class BatchChange(Struct, frozen=True, gc=False):
+    """An increment or append in a batch."""
+
+    key: bytes
+    edit: AtomicOperation
+    level: Level
+    timeout_s: float
+    fence: FencingToken | None
+    value: bytes | None
+    """The bytes to append, which count towards the size limits of the batch."""
 
 
 def parse_batch(body: bytes) -> Sequence[ReceivedOperation]:
@@ -99,12 +122,17 @@ def summarize(received: ReceivedOperation) -> OperationSummary:
 
 def parse_operation(
     received: ReceivedOperation, params: QueryParams, value_bytes_max: int
-) -> ReadRequest | WriteRequest:
-    """Validate one operation of a batch, and return it as a read or write request. Raises BadRequest."""
+) -> ReadRequest | WriteRequest | BatchChange:
+    """Validate one operation of a batch, and return its request. Raises BadRequest."""
     operation = received if isinstance(received, BatchOperation) else decode_json(received, BatchOperation)
     key = operation.key.encode()
     if not 0 < len(key) <= KEY_BYTES_MAX or "\0" in operation.key:  # Text from JSON is always valid UTF-8.
         validation.key(key)
+    if operation.op in CHANGE_NAMES:
+        edit = parse_atomic(operation, params.level, value_bytes_max)
+        return BatchChange(key, edit, params.level, params.timeout_s, edit.fence, getattr(edit.action, "value", None))
+    if not operation.by is operation.min is operation.max is UNSET:
+        reject_fields(operation, tuple(INCR.integers))
     if operation.op == "get":
         reject_fields(operation, (*_PUT_ONLY_FIELDS, "if_match", "create"))
         return ReadRequest(

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,12 +23,16 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.operation_json import BatchOperation
+from kvstore.api.operations import OPERATIONS
 from kvstore.api.paths import value_fields
 from kvstore.api.size_limits import check_sent
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
+from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.keys import KEY_BYTES_MAX, escape_key
+from kvstore.cluster.model.operations import InvalidValue, OperationFailed, OperationResult
 from kvstore.cluster.model.requests import (
+    Conflict,
     NodeOverloaded,
     ReadOk,
     ReadRequest,
@@ -37,16 +41,26 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.runtime.backoff import BackoffSchedule
+from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission
+from kvstore.server.http.access.authorization import permissions_of
 from kvstore.server.http.admission.value_budget import BUDGET_BYTES, SMALL_BYTES
-from kvstore.server.http.handlers.batch_parsing import ReceivedOperation, parse_operation, summarize
+from kvstore.server.http.handlers.atomic_operations import operation_problem, result_fields
+from kvstore.server.http.handlers.batch_parsing import (
+    CHANGE_NAMES,
+    BatchChange,
+    ReceivedOperation,
+    parse_operation,
+    summarize,
+)
 from kvstore.server.http.handlers.listing import expires_in_field
+from kvstore.server.http.handlers.operation_fields import weak_change
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.http.responses.failures import key_problem
+from kvstore.server.http.responses.failures import failure_problem, key_problem
 from kvstore.server.http.responses.problems import Problem, ProblemField, overloaded, problem_document
 from kvstore.storage.ballot import version_text
 
@@ -83,9 +97,9 @@ They ignore the wait that the rejection suggests, which is far too long just aft
 """
 
 Result = dict[str, ProblemField]
-KeyRequest = ReadRequest | WriteRequest
+KeyRequest = ReadRequest | WriteRequest | BatchChange
 IndexedRequest = tuple[int, KeyRequest]
-"""The position of an operation in its batch, and the read or write request for that operation."""
+"""The position of an operation in its batch, and the request for that operation."""
 
 _PENDING: Result = {}
 """Stands in for the result of an operation that has not finished."""
@@ -186,7 +200,7 @@ class BatchRun:
     def audit_entries(self, operations: Sequence[ReceivedOperation]) -> Iterator[dict[str, object]]:
         """Yield an audit log entry for each operation, with its status if the operation has finished by then."""
         for summary, result in zip(map(summarize, operations), self._results, strict=False):
-            if summary.op in ("get", "put", "delete") and isinstance(summary.key, str):
+            if summary.op in ("get", "put", "delete", *CHANGE_NAMES) and isinstance(summary.key, str):
                 right = Permission.READ if summary.op == "get" else Permission.WRITE
                 key = summary.key[:KEY_BYTES_MAX]
                 yield {"method": summary.op.upper(), "right": right, "key": key, "status": result.get("status")}
@@ -204,12 +218,15 @@ class BatchRun:
                 if access is not None:
                     right = Permission.READ if type(request) is ReadRequest else Permission.WRITE
                     access.require(self._caller, right, request.key, request.fence)
+                    if type(request) is BatchChange:
+                        spec = OPERATIONS[summarize(operation).op]
+                        access.require_all(self._caller, permissions_of(spec), request.key, None)
             except KvstoreError as error:
                 self._results[index] = self._rejected_result(operation, Problem.from_error(error))
                 continue
             self._unfinished += 1
             key = request.key
-            if type(request) is WriteRequest:
+            if not isinstance(request, ReadRequest):
                 self._written_keys.add(key)
                 if (sent_bytes := sent_bytes + len(request.value or b"")) > BATCH_BYTES_MAX:
                     continue  # the batch will be rejected, so only the total size matters
@@ -265,7 +282,7 @@ class BatchRun:
     def _cost(self, request: KeyRequest) -> int:
         """Return the bytes of memory that an operation needs for the stored value and the new value."""
         stored = self._sizes.get(request.key, 0) if self._sizes else 0
-        return stored + len(request.value or b"") if isinstance(request, WriteRequest) else stored
+        return stored if isinstance(request, ReadRequest) else stored + len(request.value or b"")
 
     def _cannot_be_returned(self, request: KeyRequest) -> bool:
         """Return True for a get of a large value that can be skipped once the batch response is at its size limit.
@@ -329,10 +346,32 @@ class BatchRun:
         try:
             if isinstance(request, ReadRequest):
                 self._backend.begin_read(request, on_outcome)
-            else:
+            elif isinstance(request, WriteRequest):
                 self._backend.begin_write(request, on_outcome, Author(self._caller.name))
+            elif request.level is Level.STRONG:
+                self._service.tasks.spawn(self._run_strong_change(request, on_outcome), "run an atomic operation")
+            else:
+                params = replace(self._params, timeout_s=request.timeout_s)
+                self._backend.begin_change(weak_change(request.key, request.edit, params), on_outcome)
+        except KvstoreError as error:
+            on_outcome(Problem.from_error(error))
         except Exception as error:
             on_outcome(error)
+
+    async def _run_strong_change(self, change: BatchChange, on_outcome: Callable[[Any], None]) -> None:
+        request = TransactionRequest([(change.key, change.edit)], self._params.writes_needed, change.timeout_s)
+        outcome: Any
+        try:
+            outcome = await self._backend.transact(request, Author(self._caller.name))
+        except Exception as error:
+            outcome = error
+        match outcome:
+            case TxnCompleted(OperationFailed(_, reason)):
+                on_outcome(reason)
+            case TxnCompleted(TxnApplied(results=[result]), replicas):
+                on_outcome(replace(result, replicas=replicas))
+            case _:
+                on_outcome(outcome)
 
     def _schedule_retry(self, item: IndexedRequest) -> bool:
         """Start a rejected operation again after a pause. Return False if no time is left for that."""
@@ -398,6 +437,8 @@ class BatchRun:
                 version = version_text(outcome.version)
                 result: Result = {"status": 200, "key": request.key.decode(), "version": version, "acks": outcome.acks}
                 return result | {"hinted": 1} if outcome.hinted else result
+            if isinstance(request, BatchChange):
+                return self._change_result(request, outcome)
             if isinstance(request, ReadRequest) and isinstance(outcome, ReadOk):
                 return self._read_result(request, outcome)
             raise key_problem(self._service.view, request, outcome)
@@ -415,6 +456,14 @@ class BatchRun:
 
     def _log_error(self, request: KeyRequest, error: Exception) -> None:
         log.error("batch operation failed", request_id=self._request_id, key=escape_key(request.key), exc_info=error)
+
+    def _change_result(self, change: BatchChange, outcome: Any) -> Result:
+        if isinstance(outcome, Conflict | InvalidValue):
+            raise operation_problem(self._service, change.key, change.edit, outcome)
+        if not isinstance(outcome, OperationResult):
+            raise failure_problem(outcome, "written")
+        assert change.edit.action is not None
+        return {"status": 200, **result_fields(change.key, change.edit.action, outcome), "acks": len(outcome.replicas)}
 
     def _read_result(self, request: ReadRequest, outcome: ReadOk) -> Result:
         record = outcome.record

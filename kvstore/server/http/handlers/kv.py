@@ -52,7 +52,7 @@ from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.failures import key_problem, version_lost_problem
 from kvstore.server.http.responses.problems import Problem
-from kvstore.server.http.responses.receipts import HINTED, age_field, format_receipt
+from kvstore.server.http.responses.receipts import ESTIMATE, HINTED, age_field, format_receipt
 from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response, http_date
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.record import Record
@@ -294,7 +294,9 @@ class KeyHandlers:
         now_ms = self._service.wall_ms()
         if record is not None and level is not Level.STRONG:
             receipt += age_field(unix_ms_of(record.version), now_ms)
-        if record is not None and context.session is not None:
+        if found.is_estimate:
+            receipt += ESTIMATE
+        elif record is not None and context.session is not None:
             context.session.record(read.key, record.version)
         version = record.version if record is not None and record.value is not None else None
         try:
@@ -305,8 +307,9 @@ class KeyHandlers:
             if record is None or record.value is None:
                 deleted_header = "" if record is None else f"KV-Deleted: {version_text(record.version)}\r\n"
                 raise Problem("not-found", "Not found: the key does not exist.", outcome="none", headers=deleted_header)
-            if record.version <= context.params.newer_than or (
-                condition is not None and condition.client_has_version(version)
+            if not found.is_estimate and (
+                record.version <= context.params.newer_than
+                or (condition is not None and condition.client_has_version(version))
             ):
                 return Response(304, f"{_version_headers(record, now_ms)}KV-Receipt: {receipt}\r\n", b"")
         except Problem as problem:

@@ -3,19 +3,64 @@
 from __future__ import annotations
 
 from binascii import a2b_base64
+from typing import Any
 
 from msgspec import UNSET, UnsetType
 
 from kvstore.api import validation
+from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operation_json import BatchOperation
+from kvstore.api.operations import OPERATIONS, Operands, OperationSpec
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation
+from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
     FencingToken,
 )
 from kvstore.server.http.parsing.conditions import IF_ABSENT, parse_fence, parse_if_match
+from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
+
+
+def _own_fields(spec: OperationSpec[Any]) -> set[str]:
+    """Return the JSON fields of an operation, besides `op`, `key`, `if_match`, `create` and `fence`."""
+    return {*(("value", "value_base64", "content_type") if spec.has_value else ()), *spec.integers, *spec.options}
+
+
+_ALL_FIELDS = set().union(*map(_own_fields, OPERATIONS.values()))
+_FORBIDDEN_FIELDS = {op: tuple(sorted(_ALL_FIELDS - _own_fields(spec))) for op, spec in OPERATIONS.items()}
+
+
+def parse_atomic(operation: BatchOperation, level: Level, value_bytes_max: int) -> AtomicOperation:
+    """Validate an operation of a transaction, or an increment or append of a batch. Raises BadRequest."""
+    spec = OPERATIONS[operation.op]
+    reject_fields(operation, _FORBIDDEN_FIELDS[spec.name])
+    if spec.required and getattr(operation, spec.required) is UNSET:
+        hint = ", either a duration such as 30s or the word never" if spec.required == "ttl" else ""
+        raise invalid_parameter(spec.required, f"{spec.noun} operation requires a {spec.required}{hint}")
+    ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl, may_be_never=spec.required == "ttl")
+    value, content_type = b"", ""
+    if spec.has_value:
+        value = parse_value(operation.value, operation.value_base64, value_bytes_max)
+        content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
+    integers = {name: number for name in spec.integers if (number := getattr(operation, name)) is not UNSET}
+    keep_ttl = getattr(operation, "keep_ttl", UNSET) is True
+    action = validation.action(spec, Operands(value, content_type, keep_ttl, integers, value_bytes_max))
+    condition = validation.condition(parse_condition(operation), level)
+    return AtomicOperation(action, condition, None, parse_fence_field(operation, level), ttl_ms)
+
+
+def weak_change(key: bytes, edit: AtomicOperation, params: QueryParams) -> ChangeRequest:
+    """Return the request that passes a weak or eventual increment or append to the outbox. Raises NeedsStrong."""
+    action = edit.action
+    assert isinstance(action, AddAction | AppendAction)
+    if type(action) is AddAction and (action.minimum or action.maximum):
+        validation.require_strong("counter with min or max", params.level, "written")
+    if params.writes_needed > 1:
+        validation.require_strong("change with w above 1", params.level, "written")
+    return ChangeRequest(key, action, edit.ttl_ms, params.level, params.timeout_s)
 
 
 def parse_value(text: str | UnsetType, encoded: str | UnsetType, value_bytes_max: int) -> bytes:
@@ -59,5 +104,5 @@ def parse_fence_field(operation: BatchOperation, level: Level) -> FencingToken |
 def reject_fields(operation: BatchOperation, names: tuple[str, ...]) -> None:
     """Raise BadRequest if the operation sets one of the named fields, which do not apply to its type."""
     for name in names:
-        if getattr(operation, name) is not UNSET:
+        if getattr(operation, name, UNSET) is not UNSET:
             raise invalid_parameter(name, f"this field is not allowed in a {operation.op} operation")

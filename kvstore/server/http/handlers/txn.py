@@ -5,14 +5,12 @@ This module parses and authorises the request. The transaction protocol is in cl
 
 from __future__ import annotations
 
-from typing import Any
-
 from msgspec import UNSET
 
 from kvstore.api import validation
-from kvstore.api.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE, VALUE_BYTES_CEILING
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX, VALUE_BYTES_CEILING
 from kvstore.api.operation_json import TxnBody, TxnComparison, TxnOperation
-from kvstore.api.operations import OPERATIONS, Operands, OperationSpec
+from kvstore.api.operations import OPERATIONS
 from kvstore.api.size_limits import bytes_sent, check_sent
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
@@ -29,26 +27,17 @@ from kvstore.server.http.handlers.atomic_operations import (
     success_headers,
     transact,
 )
-from kvstore.server.http.handlers.operation_fields import parse_condition, parse_fence_field, parse_value, reject_fields
+from kvstore.server.http.handlers.operation_fields import parse_atomic, parse_value
 from kvstore.server.http.idempotency import atomic_writes
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
 from kvstore.server.http.parsing.json_bodies import decode_strictly
-from kvstore.server.http.parsing.parameters import parse_ttl
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 
-
-def _own_fields(spec: OperationSpec[Any]) -> set[str]:
-    """Return the JSON fields of an operation, besides `op`, `key`, `if_match`, `create` and `fence`."""
-    return {*(("value", "value_base64", "content_type") if spec.has_value else ()), *spec.integers, *spec.options}
-
-
-_ALL_FIELDS = set().union(*map(_own_fields, OPERATIONS.values()))
-_FORBIDDEN_FIELDS = {op: tuple(sorted(_ALL_FIELDS - _own_fields(spec))) for op, spec in OPERATIONS.items()}
 _PERMISSIONS = {"compare": (Permission.READ,)} | {op: permissions_of(spec) for op, spec in OPERATIONS.items()}
 
 
@@ -65,24 +54,6 @@ def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> Atomic
         return AtomicOperation(None, parse_if_match(comparison.version))
     except ValueError as error:
         raise invalid_parameter("version", f"{error}; send the version that a read returned") from None
-
-
-def _parse_operation(operation: TxnOperation, value_bytes_max: int) -> AtomicOperation:
-    spec = OPERATIONS[operation.op]
-    reject_fields(operation, _FORBIDDEN_FIELDS[spec.name])
-    if spec.required and getattr(operation, spec.required) is UNSET:
-        hint = ", either a duration such as 30s or the word never" if spec.required == "ttl" else ""
-        raise invalid_parameter(spec.required, f"{spec.noun} operation requires a {spec.required}{hint}")
-    ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl, may_be_never=spec.required == "ttl")
-    value, content_type = b"", ""
-    if spec.has_value:
-        value = parse_value(operation.value, operation.value_base64, value_bytes_max)
-        content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
-    integers = {name: number for name in spec.integers if (number := getattr(operation, name)) is not UNSET}
-    action = validation.action(
-        spec, Operands(value, content_type, operation.keep_ttl is True, integers, value_bytes_max)
-    )
-    return AtomicOperation(action, parse_condition(operation), None, parse_fence_field(operation, Level.STRONG), ttl_ms)
 
 
 async def post_txn(context: RequestContext) -> Response:
@@ -151,6 +122,6 @@ def _parse_element(
         key = validation.key(element.key.encode())
         if isinstance(element, TxnComparison):
             return key, _parse_comparison(element, value_bytes_max)
-        return key, _parse_operation(element, value_bytes_max)
+        return key, parse_atomic(element, Level.STRONG, value_bytes_max)
     except KvstoreError as error:
         raise Problem(error.code, error.detail, **error.fields, **location) from None

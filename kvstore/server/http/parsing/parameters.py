@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from kvstore.api import validation
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.operations import ATOMIC, NEVER, OperationSpec
+from kvstore.api.operations import ATOMIC, CHANGES, NEVER, OperationSpec
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
@@ -64,6 +64,8 @@ CACHED_QUERIES_MAX = 1_024
 """How many parsed queries each route caches. A few distinct queries make up nearly all traffic."""
 
 _TIMEOUT = re.compile(r"(?:^|&)timeout=([0-9a-z.]+)(?:&|$)")
+_CHANGE_ID = re.compile(r"[A-Za-z0-9._~-]{1,64}")
+_RETRY_PARAMETERS = ("change_id", "retry_after_ms", "retry_at")
 
 
 class QueryParams(msgspec.Struct, frozen=True, gc=False):
@@ -107,6 +109,10 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     snapshot: str = ""
     """NEW_SNAPSHOT to start a listing of one moment, the id of its snapshot to continue it, or else empty."""
     release: bool = False
+    change_id: str = ""
+    retry_after_ms: int | None = None
+    """The time since the first attempt of a weak or eventual change began, or None if the request is that attempt."""
+    retry_at: str = ""
 
     def at_strong_level(self, majority: int) -> QueryParams:
         """Return a copy of the parameters with the strong consistency level and quorums of at least a majority."""
@@ -155,6 +161,13 @@ class QueryParser:
             self._n = n
         params = self._cache.get(query)
         if params is None:
+            head, _, change_id = query.partition("&change_id=")
+            change_id, separator, tail = change_id.partition("&")
+            if _CHANGE_ID.fullmatch(change_id) and "change_id" in self._names and query.count("change_id") == 1:
+                # Every id is new, so the query is cached with a placeholder.
+                query = f"{head}&change_id=0{separator}{tail}"
+                if change_id != "0":
+                    return replace(self.parse(query, n), change_id=change_id)
             params = self._parse(query, n)
             if len(self._cache) >= CACHED_QUERIES_MAX:
                 self._cache.clear()
@@ -191,6 +204,12 @@ class QueryParser:
             raise invalid_parameter("snapshot", "a snapshot needs the strong level; leave out `consistency`")
         if values.get("release") and values.get("snapshot", "") in ("", NEW_SNAPSHOT):
             raise invalid_parameter("release", "give the id of the snapshot to release in `snapshot`")
+        if "change_id" in values and level is Level.STRONG:
+            raise invalid_parameter(
+                "change_id", "a strong request takes an Idempotency-Key instead"
+            )
+        if values.keys() & _RETRY_PARAMETERS not in (set(), {"change_id"}, {*_RETRY_PARAMETERS}):
+            raise invalid_parameter("change_id", "a retry needs all of change_id, retry_after_ms and retry_at")
         reads, writes = (validation.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
         return QueryParams(level, reads, writes, **self._defaults | renamed)
@@ -246,6 +265,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
 
 def _atomic_parser(spec: OperationSpec[Any], common: tuple[str, ...]) -> QueryParser:
     names = (*common, *spec.integers, *(name.replace("_", "-") for name in spec.options))
+    names += _RETRY_PARAMETERS if spec in CHANGES else ()
     return QueryParser(spec.noun, names, Level.STRONG, required=spec.required, integers=spec.integers)
 
 
@@ -320,6 +340,12 @@ def _idempotency(text: str) -> str:
     raise invalid_parameter("idempotency", f"{text!a:.40} is not one of required, auto, logged")
 
 
+def _change_id(text: str) -> str:
+    if _CHANGE_ID.fullmatch(text):
+        return text
+    raise invalid_parameter("change_id", f"{text!a:.40} is not 1 to 64 letters, digits or characters of -._~")
+
+
 def _snapshot(text: str) -> str:
     if text in (NEW_SNAPSHOT, "false") or ListingSnapshot.from_id(text):
         return "" if text == "false" else text
@@ -358,6 +384,9 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "at": partial(_time_ms, "at"),
     "since": partial(_time_ms, "since"),
     "idempotency": _idempotency,
+    "change_id": _change_id,
+    "retry_after_ms": partial(_non_negative_integer, "retry_after_ms"),
+    "retry_at": str,
     "snapshot": _snapshot,
     "release": partial(_boolean, "release"),
     "partition": partial(_non_negative_integer, "partition"),

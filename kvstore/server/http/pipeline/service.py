@@ -14,6 +14,7 @@ from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.admission.value_budget import ValueBudget
+from kvstore.server.http.idempotency.change_ids import ChangeIds
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParser
 from kvstore.server.metrics import Metrics
@@ -42,3 +43,4 @@ class HttpService:
     audit: AuditLog | None
     tasks: Tasks
     budget: ValueBudget
+    change_ids: ChangeIds

@@ -134,7 +134,7 @@ def warn_of_earlier_attempt(error: KvstoreError, *, is_unknown: bool = True) -> 
     If `is_unknown` is true, also set the error's `outcome` field to `unknown`.
     """
     problem = Problem.from_error(error)
-    problem.detail += " An earlier request with this Idempotency-Key may have been applied."
+    problem.detail += " An earlier attempt of this request may have been applied."
     if is_unknown:
         problem.explicit_outcome = "unknown"
     return problem

@@ -17,6 +17,8 @@ HINTED = ", hinted=1"
 """The KV-Receipt header field that says this node has stored the write on disk to deliver it later, for example to a
 replica that is unreachable.
 """
+ESTIMATE = ", estimate=1"
+"""The KV-Receipt header field that says a value includes this node's waiting changes, so its version is not stored."""
 
 
 def format_receipt(view: ClusterView, level: str, needed: int, acks: int, replicas: Sequence[str]) -> str:

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.api.operations import ATOMIC, NEVER, OperationSpec
+from kvstore.api.operations import ATOMIC, CHANGES, NEVER, OperationSpec
 from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.server.http.handlers.reference.body_schemas import request_body_schemas
 from kvstore.server.http.responses.problems import CODES, OPENAPI_JSON
@@ -62,7 +62,8 @@ def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject
         description = texts["parameters"][name]
         return {"name": name, "in": "query", "required": is_required, "schema": schema, "description": description}
 
-    common = ({"use": name} for name in ("strong", "w", "timeout", "idempotency key", "idempotency"))
+    levels = ("change level", "change id", "retry after", "retry at") if spec in CHANGES else ("strong",)
+    common = ({"use": name} for name in (*levels, "w", "timeout", "idempotency key", "idempotency"))
     post = {"tags": ["Atomic operations and transactions"], "summary": texts["summary"]}
     post["description"] = texts["description"]
     post["parameters"] = [*map(parameter, (*spec.integers, *spec.options)), *common]
