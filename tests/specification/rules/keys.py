@@ -15,6 +15,9 @@ from tests.specification.model.state import Refused
 from tests.specification.rules.operations import arguments, drawn, for_client, levels, ttls
 from tests.specification.rules.writes import WriteRules
 
+DELIVERY_S = 5.0
+"""How long a rule waits for a node to apply a weak increment or append."""
+
 bounds = st.sampled_from([None, None, "a/", *KEYS])
 listing_options = st.fixed_dictionaries(
     {
@@ -60,6 +63,31 @@ class KeyRules(WriteRules):
             self.run_alone(Operation(kind, key, value, ttl=ttl), session)
             self.settle()
         self.run_transaction([Operation("get", key)], session)
+
+    @step(
+        fields=drawn("incr", "append", without=("condition", "fence", "min", "max")),
+        guard=st.sampled_from([{}, {}, {}, {"min": 0}, {"condition": "exists"}]),
+        level=st.sampled_from(["weak", "eventual"]),
+    )
+    def weak_change(self, fields: dict[str, Any], guard: dict[str, Any], level: str) -> None:
+        """A node delivers the change a little later, and a file or etcd applies it at once."""
+        operation = self.resolve(fields if "min" in guard and fields["kind"] == "append" else fields | guard)
+
+        def stored_version() -> str | None:
+            return getattr(self.succeed(self.client.get, operation.key, consistency="strong"), "version", None)
+
+        for caller in self.callers():
+            before, method = stored_version(), getattr(caller, operation.kind)
+            expected = self.predict(lambda: self.model.transact([operation], level)[0])
+            self.compare(operation.kind, expected, self.call(method, **arguments(operation), consistency=level))
+            if isinstance(expected, Refused):
+                continue
+            self.succeed(caller.get, operation.key, consistency="weak")  # A session must not record an estimate.
+            end_s = self.environment.now() + (DELIVERY_S if self.store.is_cluster else 0)
+            while stored_version() == before:
+                require(self.environment.now() < end_s, "a weak change was not delivered", operation)
+                self.environment.sleep(0.02)
+            self.settle()
 
     @step(key=keys, ttl=ttls)
     def create(self, key: str, ttl: float | None) -> None:

@@ -320,6 +320,8 @@ class KeyHandlers:
             f"{_version_headers(record, now_ms)}Content-Type: {record.content_type}\r\n{sandbox}{NOSNIFF}"
             f"{VALUE_LENGTH}: {len(record.value)}\r\nKV-Receipt: {receipt}\r\n"
         )
+        if found.is_estimate and context.session is None and "at-least=" in context.query:
+            headers += sessions.NOTHING_SEEN
         return Response(200, headers, record.value)
 
 

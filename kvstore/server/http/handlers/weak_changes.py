@@ -8,6 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvstore.api.operations import OperationSpec
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import Action, AtomicOperation, InvalidValue, OperationResult
@@ -58,7 +60,7 @@ def _change_of(context: RequestContext, action: Action) -> ChangeRequest:
 async def _start_after_waiting(context: RequestContext, change: ChangeRequest) -> None:
     """Wait until memory can be reserved for the value, then start the change."""
     left_s = await context.service.budget.reserve_key(context, change.key, context.body_bytes)
-    _start(context, ChangeRequest(change.key, change.action, change.ttl_ms, change.level, left_s))
+    _start(context, replace(change, timeout_s=left_s))
 
 
 def _start(context: RequestContext, change: ChangeRequest) -> None:
@@ -87,6 +89,7 @@ def _response(context: RequestContext, change: ChangeRequest, replay_header: str
         return atomic_operations.success_response(context, change.action, outcome, change.level, 1, headers)
     context.idempotency.has_record = not isinstance(outcome, TEMPORARY_REJECTIONS)
     if isinstance(outcome, InvalidValue):
+        outcome = replace(outcome, version=None)  # It may be an estimate's, which a session must not record.
         problem = atomic_operations.operation_problem(service, change.key, AtomicOperation(change.action), outcome)
     else:
         problem = failure_problem(outcome, "written")

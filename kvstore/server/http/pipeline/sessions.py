@@ -12,6 +12,11 @@ from kvstore.api.sessions import HEADER, SessionVersions
 from kvstore.api.validation import invalid_parameter
 from kvstore.server.http.pipeline.context import RequestContext
 
+NOTHING_SEEN = f"{HEADER}: {SessionVersions()}\r\n"
+"""The header line for an estimate that a session of the Python client reads. Such a session sends only `at-least`, and
+every release of it records the response's ETag unless the response has this header.
+"""
+
 
 def attach(context: RequestContext, key: bytes | None = None) -> None:
     """Parse the request's KV-Session header, if it has one, into `context.session`. Raises BadRequest.

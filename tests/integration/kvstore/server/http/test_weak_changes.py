@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import kvstore
 from kvstore.api.sessions import SessionVersions
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.idempotency import change_ids
@@ -37,6 +38,14 @@ async def test_changes_need_no_quorum_and_reads_return_an_estimate(node_without_
     assert "estimate=1" in read.headers["KV-Receipt"]
     assert not SessionVersions(read.headers["KV-Session"]).reserve(b"n")
     assert not SessionVersions(appended.headers["KV-Session"]).reserve(b"log")
+
+
+async def test_session_of_the_python_client_does_not_record_an_estimate(node_without_quorum: HttpNode) -> None:
+    async with kvstore.connect_async(f"http://127.0.0.1:{node_without_quorum.port}") as client:
+        session = client.session()
+        await session.incr("n", consistency="weak")
+        assert (await session.get("n", consistency="weak")).value == b"1"
+        assert not SessionVersions(session.header).reserve(b"n")
 
 
 async def test_invalid_changes_are_not_applied(node_of_three: HttpNode) -> None:
