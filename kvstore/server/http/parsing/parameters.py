@@ -205,9 +205,7 @@ class QueryParser:
         if values.get("release") and values.get("snapshot", "") in ("", NEW_SNAPSHOT):
             raise invalid_parameter("release", "give the id of the snapshot to release in `snapshot`")
         if "change_id" in values and level is Level.STRONG:
-            raise invalid_parameter(
-                "change_id", "a strong request takes an Idempotency-Key instead"
-            )
+            raise invalid_parameter("change_id", "a strong request takes an Idempotency-Key instead")
         if values.keys() & _RETRY_PARAMETERS not in (set(), {"change_id"}, {*_RETRY_PARAMETERS}):
             raise invalid_parameter("change_id", "a retry needs all of change_id, retry_after_ms and retry_at")
         reads, writes = (validation.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))

@@ -21,12 +21,19 @@ INCR = "/v1/incr/n?consistency=weak"
 READ = "/v1/kv/n?consistency=weak"
 
 
+@pytest.fixture
+def cut_off_node(node_without_quorum: HttpNode) -> HttpNode:
+    """Return a node that serves weak requests without its peers, as it does after a restart on its own data."""
+    node_without_quorum.cluster.health.trusts_own_data = True
+    return node_without_quorum
+
+
 def retry(node: HttpNode, change_id: str, after_ms: int = 0, host: str = "127.0.0.1") -> str:
     return f"{INCR}&change_id={change_id}&retry_after_ms={after_ms}&retry_at={host}:{node.port}"
 
 
-async def test_changes_need_no_quorum_and_reads_return_an_estimate(node_without_quorum: HttpNode) -> None:
-    node, session = node_without_quorum, {"KV-Session": "new"}
+async def test_changes_need_no_quorum_and_reads_return_an_estimate(cut_off_node: HttpNode) -> None:
+    node, session = cut_off_node, {"KV-Session": "new"}
     for total in (2, 4, 6):  # The later requests bypass aiohttp's parser.
         added = await node.request("POST", f"{INCR}&by=2")
         assert added.json.items() >= {"value": total, "consistency": "weak", "acks": 1, "replicas": 3}.items()
@@ -40,8 +47,8 @@ async def test_changes_need_no_quorum_and_reads_return_an_estimate(node_without_
     assert not SessionVersions(appended.headers["KV-Session"]).reserve(b"log")
 
 
-async def test_session_of_the_python_client_does_not_record_an_estimate(node_without_quorum: HttpNode) -> None:
-    async with kvstore.connect_async(f"http://127.0.0.1:{node_without_quorum.port}") as client:
+async def test_session_of_the_python_client_does_not_record_an_estimate(cut_off_node: HttpNode) -> None:
+    async with kvstore.connect_async(f"http://127.0.0.1:{cut_off_node.port}") as client:
         session = client.session()
         await session.incr("n", consistency="weak")
         assert (await session.get("n", consistency="weak")).value == b"1"
@@ -105,13 +112,11 @@ async def test_rejected_retry_has_an_unknown_outcome(node: HttpNode) -> None:
     assert (rejected.status, rejected.json["outcome"]) == (406, "unknown")
 
 
-async def test_changes_work_in_a_shared_request(node_without_quorum: HttpNode) -> None:
+async def test_changes_work_in_a_shared_request(cut_off_node: HttpNode) -> None:
     calls = [["POST", f"{INCR}&change_id={change_id}"] for change_id in "aba"]
-    async with node_without_quorum.session.post(
-        f"http://127.0.0.1:{node_without_quorum.port}/v1/calls", json=calls
-    ) as sent:
+    async with cut_off_node.session.post(f"http://127.0.0.1:{cut_off_node.port}/v1/calls", json=calls) as sent:
         assert [json.loads(line)[1] async for line in sent.content] == [200] * 3
-    assert (await node_without_quorum.request("GET", READ)).body == b"2"
+    assert (await cut_off_node.request("GET", READ)).body == b"2"
 
 
 @pytest.mark.parametrize(
