@@ -28,12 +28,15 @@ class LossyRelay:
 
     def __init__(self, address: str) -> None:
         """Listen on a free port in front of the first endpoint of a store's address."""
-        scheme, _, target = address.partition(",")[0].partition("://")
-        host, _, port = target.rpartition(":")
-        self._target = host, int(port)
+        scheme = address.partition("://")[0]
+        self.send_new_connections_to(address)
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"{scheme}://127.0.0.1:{self.listener.getsockname()[1]}"
         self.heal()
+
+    def send_new_connections_to(self, address: str) -> None:
+        host, _, port = address.partition(",")[0].partition("://")[2].rpartition(":")
+        self._target = host, int(port)
 
     def fail_after_write(self, response: bytes = CUT, *, then: bytes | None = None, skip: int = 0) -> None:
         """Forward the next write after `skip` others, and send `response` in place of its response.

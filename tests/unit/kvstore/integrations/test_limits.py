@@ -46,6 +46,7 @@ def test_uri_names_the_store(uri: str, members: tuple[str, ...]) -> None:
         ("kvstore://data/app.db", {}, r"kvstore\+file:data/app.db"),
         ("kvstore+https://", {}, "No address"),
         ("kvstore+file:app.db?timeout=1", {}, "query"),
+        ("kvstore://db1?counters=fast", {}, "counters must be"),
         ("kvstore+file:app.db", {"socket_timeout": 1}, "socket_timeout"),
         ("kvstore+file:app.db", {"key_prefix": "\0"}, "key_prefix"),
     ],
