@@ -30,7 +30,7 @@ from kvstore.api.operations import ATOMIC, OPERATIONS, spec_of
 from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
-from kvstore.values import Compare, Count, Fence, Fencing, MaybeVersioned, Operation, Put, TxnStep
+from kvstore.values import BatchStep, Compare, Count, Fence, Fencing, MaybeVersioned, Put, TxnStep
 
 T = TypeVar("T")
 S = TypeVar("S", bound=TxnStep)
@@ -320,13 +320,14 @@ def normalize_operation(operation: S) -> S:
     return replace(operation, **fields)
 
 
-def normalize_batch_operation(operation: object) -> Operation | BadRequest:
+def normalize_batch_operation(operation: object) -> BatchStep | BadRequest:
     """Normalize one operation of a batch. Return a BadRequest instead of raising it, so that the others still run."""
     if type(operation) is Put and _is_plain_put(operation):  # A bulk load consists of these, so they skip the copy.
         return operation if type(operation.value) is bytes else Put(operation.key, to_bytes(operation.value))
-    if not isinstance(operation, Operation):
+    if not isinstance(operation, BatchStep):
         raise TypeError(
-            f"A batch operation must be a Put, Get or Delete, not {type(operation).__name__}. Use txn() for the others."
+            f"A batch operation must be a Put, Get, Delete, Incr or Append, not {type(operation).__name__}. "
+            "Use txn() for the others."
         )
     if isinstance(operation, Put) and operation.keep_ttl:
         return _invalid_argument("keep_ttl", "a batch does not support it; use put() or txn()")

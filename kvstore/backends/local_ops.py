@@ -65,7 +65,7 @@ def validate_operation(operation: values.TxnStep, level: Level) -> ValidatedOp:
 
 
 def validate_batch(
-    operations: Sequence[values.Operation], level: Level, validate: Callable[[values.Operation, Level], ValidatedOp]
+    operations: Sequence[values.BatchStep], level: Level, validate: Callable[[values.BatchStep, Level], ValidatedOp]
 ) -> list[BatchItem]:
     """Validate each operation of a batch separately, and put an error in the place of each invalid operation.
 
@@ -73,7 +73,11 @@ def validate_batch(
     """
     validation.operations(len(operations))
     size_limits.check_sent(
-        sum(len(to_bytes(operation.value)) for operation in operations if isinstance(operation, values.Put))
+        sum(
+            len(to_bytes(operation.value))
+            for operation in operations
+            if isinstance(operation, values.Put | values.Append)
+        )
     )
     items: list[BatchItem] = []
     for operation in operations:

@@ -85,7 +85,7 @@ class LocalStore(ABC):
         results = await self._run_transaction(local_ops.validate_transaction(compare, steps), options)
         return self._finish(results, options)
 
-    async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
+    async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         """Run independent operations, and return the result or the error of each, in order."""
         level = self._consistency_level(options)
         items = local_ops.validate_batch(operations, level, self._validate)
@@ -120,7 +120,7 @@ class LocalStore(ABC):
 
     @abstractmethod
     async def _run_batch(
-        self, operations: Sequence[values.Operation], items: Sequence[BatchItem], level: Level, options: CallOptions
+        self, operations: Sequence[values.BatchStep], items: Sequence[BatchItem], level: Level, options: CallOptions
     ) -> BatchResults:
         """Run the validated `items` of a batch. The original `operations` are hashed to recognize a retry."""
 

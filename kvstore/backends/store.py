@@ -24,7 +24,7 @@ from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavai
 if TYPE_CHECKING:
     from kvstore.backends.copy_state import CopyState
 
-BatchResults = list[values.Value | values.Written | KvstoreError | None]
+BatchResults = list[values.Value | values.Written | int | KvstoreError | None]
 """The results of a batch: one result or error per operation, in order."""
 PageCount = tuple[int, str | None]
 """The number of keys in one page, and the `after` argument for the next page, which is None after the last page."""
@@ -205,7 +205,7 @@ class Store(Protocol):
         attempt.
         """
 
-    async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
+    async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         """Run independent operations, and return one result per operation, in order.
 
         A failed operation has its error in the list and does not affect the others. Operations on the same key take

@@ -179,6 +179,8 @@ class Compare(msgspec.Struct, frozen=True):
 
 
 Operation = Put | Get | Delete
+"""The operations that read or replace a whole value."""
+BatchStep = Operation | Incr | Append
 """The operations that a batch accepts."""
 AtomicUpdate = Incr | Append | Touch | GetSet
 """The operations whose effect or result depends on the key's current value."""

@@ -56,7 +56,7 @@ def atomic_write_fingerprint(
     return fingerprint("edits", [_edit_fields(key, edit) for key, edit in edits], headers)
 
 
-def batch_fingerprint(operations: Sequence[values.Operation]) -> bytes:
+def batch_fingerprint(operations: Sequence[values.BatchStep]) -> bytes:
     """Return the hash that identifies a retry of a batch on a file or an external engine such as etcd.
 
     The hash includes any operations that fail validation.
@@ -82,7 +82,7 @@ def _edit_fields(key: bytes, edit: AtomicOperation) -> tuple[object, ...]:
     return key, action, condition, edit.equals, fence, edit.ttl_ms
 
 
-def _operation_fields(operation: values.Operation) -> tuple[object, ...]:
+def _operation_fields(operation: values.BatchStep) -> tuple[object, ...]:
     # The fence number has not been validated yet, so it can be of any type or size.
     fence = (operation.fence.lock, str(operation.fence.fence)) if isinstance(operation.fence, values.Fence) else None
     if isinstance(operation, values.Get):
@@ -90,9 +90,12 @@ def _operation_fields(operation: values.Operation) -> tuple[object, ...]:
     condition = () if operation.if_match is UNSET else (operation.if_match,)
     if isinstance(operation, values.Delete):
         return "delete", operation.key, fence, condition
-    if isinstance(operation, values.Put):
+    if isinstance(operation, values.Incr):
+        return "incr", operation.key, fence, condition, str((operation.by, operation.min, operation.max)), operation.ttl
+    if isinstance(operation, values.Put | values.Append):
         content_type = operation.content_type or DEFAULT_CONTENT_TYPE
-        return "put", operation.key, fence, condition, operation.value, content_type, operation.ttl
+        name = "put" if isinstance(operation, values.Put) else "append"
+        return name, operation.key, fence, condition, operation.value, content_type, operation.ttl
     assert_never(operation)
 
 

@@ -233,6 +233,8 @@ def _operation_text(step: Step | KvstoreError, level: str) -> str:
     if isinstance(step, KvstoreError):
         return f"{_ERROR_NAMES.get(type(step), 'BadRequest')}({message_of(step)!a})"
     key, edit, _ = step
+    if not isinstance(edit.action, GetAction | SetAction):  # No older release has a hash for it.
+        return next(_step_texts([step]))
     delivery = f"level=<Level.{level.upper()}: '{level}'>, needed=1, timeout_s=0.0"
     fence = _fence_text(edit.fence)
     if not isinstance(action := edit.action, SetAction):

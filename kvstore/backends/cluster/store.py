@@ -327,17 +327,19 @@ class HttpStore:
 
         return HttpCopyState(self._nodes, prefix, timeout_s)
 
-    async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
+    async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         """Run a batch of independent operations, and return one result per operation, in the same order."""
         from kvstore.backends.cluster.encoding import batch_results, legacy_batch_body  # noqa: PLC0415 - for a fast CLI start
 
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = legacy_batch_body.batch_body(operations)
-        first_key = operations[0].key.encode() if operations and not any(reads) else None
+        has_changes = any(isinstance(operation, values.Incr | values.Append) for operation in operations)
+        has_values = has_changes or any(reads)
+        first_key = operations[0].key.encode() if operations and not has_values else None
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
-        decoder = partial(batch_results.decode, operations, any(reads))
+        decoder = partial(batch_results.decode, operations, has_values)
         try:
             return await self._send_non_atomic(request, options, decoder, generate_key=not any(reads))
         except OutcomeUnknown as error:

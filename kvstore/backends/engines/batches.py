@@ -18,7 +18,7 @@ from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.local_ops import ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import SetAction
+from kvstore.cluster.model.operations import AppendAction, SetAction
 from kvstore.errors import KvstoreError, OutcomeUnknown, TooLarge, Unavailable
 
 Chunk = tuple[int, ...]
@@ -119,7 +119,7 @@ class EngineBatch:
 
 def _cost(step: ValidatedOp) -> tuple[int, int]:
     """Return the number of engine keys that an operation touches, and roughly how many bytes it sends."""
-    action = step.edit.action if isinstance(step.edit.action, SetAction) else SetAction(None)
+    action = step.edit.action if isinstance(step.edit.action, SetAction | AppendAction) else SetAction(None)
     has_metadata = action.content_type != DEFAULT_CONTENT_TYPE or step.edit.ttl_ms > 0
     keys = 1 + has_metadata + (step.edit.fence is not None)
     return keys, keys * len(step.key) + len(action.value or b"")

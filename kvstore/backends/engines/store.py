@@ -183,7 +183,7 @@ class EngineStore(LocalStore):
         return EngineCopyState(partial(self._call, timeout_s), prefix)
 
     async def _run_batch(
-        self, operations: Sequence[values.Operation], items: Sequence[BatchItem], level: Level, options: CallOptions
+        self, operations: Sequence[values.BatchStep], items: Sequence[BatchItem], level: Level, options: CallOptions
     ) -> BatchResults:
         key = options.idempotency_key
         is_read = all(isinstance(operation, values.Get) for operation in operations)
@@ -200,7 +200,7 @@ class EngineStore(LocalStore):
         return await EngineBatch(call, self._leases, checked, level, key, self._idempotent).run()
 
     async def _items_of_first_call(
-        self, call: EngineCall, key: str, operations: Sequence[values.Operation], items: list[BatchItem]
+        self, call: EngineCall, key: str, operations: Sequence[values.BatchStep], items: list[BatchItem]
     ) -> list[BatchItem]:
         """Return a batch's operations as they were validated on the first call with this idempotency key.
 

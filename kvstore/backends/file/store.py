@@ -247,7 +247,7 @@ class FileStore(LocalStore):
         )
 
     async def _run_batch(
-        self, operations: Sequence[values.Operation], items: Sequence[BatchItem], level: Level, options: CallOptions
+        self, operations: Sequence[values.BatchStep], items: Sequence[BatchItem], level: Level, options: CallOptions
     ) -> BatchResults:
         return await self._run_items(items, partial(fingerprints.batch_fingerprint, operations), level, options)
 

@@ -19,12 +19,15 @@ from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import BatchOptions
 from kvstore.errors import BadRequest, Exists, KvstoreError, NotApplied, OutcomeUnknown, TooLarge
 from kvstore.values import (
+    Append,
+    BatchStep,
     Consistency,
     Count,
     Data,
     Delete,
     Duration,
     Get,
+    Incr,
     Operation,
     Put,
     Value,
@@ -51,10 +54,14 @@ class AsyncBatches(ClientBase):
         self, operations: Sequence[Put | Delete], **options: Unpack[BatchOptions]
     ) -> list[Written | KvstoreError]: ...
     @overload
-    async def batch(self, operations: Sequence[Operation], **options: Unpack[BatchOptions]) -> BatchResults: ...
+    async def batch(
+        self, operations: Sequence[Operation], **options: Unpack[BatchOptions]
+    ) -> list[Value | Written | KvstoreError | None]: ...
+    @overload
+    async def batch(self, operations: Sequence[BatchStep], **options: Unpack[BatchOptions]) -> BatchResults: ...
     async def batch(
         self,
-        operations: Sequence[Operation],
+        operations: Sequence[BatchStep],
         *,
         consistency: Consistency | None = None,
         r: Count | None = None,
@@ -68,9 +75,10 @@ class AsyncBatches(ClientBase):
         operations of the batch.
 
         Args:
-            operations: Up to 1,000 `Get`, `Put` and `Delete` objects, with at most 16 MiB of values in total.
+            operations: Up to 1,000 `Get`, `Put`, `Delete`, `Incr` and `Append` objects, with at most 16 MiB of values
+                in total.
             consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
+                consistency level, but a batch with an `Incr` or an `Append` is strong.
             r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
                 for a majority of the replicas, and a weak or eventual request waits for one replica.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
@@ -82,9 +90,9 @@ class AsyncBatches(ClientBase):
                 was created with.
 
         Returns:
-            One result per operation, in order. The result of a `Get` is a `Value` or None, and the result of a `Put` or
-                a `Delete` is a `Written`. The result of an operation that failed, or whose outcome is unknown, is a
-                `KvstoreError`.
+            One result per operation, in order. The result of a `Get` is a `Value` or None, that of an `Incr` is the new
+                number, and that of any other write is a `Written`. The result of an operation that failed, or whose
+                outcome is unknown, is a `KvstoreError`.
 
         Raises:
             TooLarge: The batch exceeds a size limit.
@@ -93,6 +101,8 @@ class AsyncBatches(ClientBase):
             ReadFailed: The batch contains only reads, and it failed or timed out.
         """
         operations = [*operations]
+        if not consistency and any(isinstance(operation, Incr | Append) for operation in operations):
+            consistency = "strong"
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
         steps = [normalize_batch_operation(operation) for operation in operations]
         sent = [step for step in steps if not isinstance(step, BadRequest)]

@@ -35,6 +35,7 @@ from kvstore.errors import KvstoreError, VersionMismatch
 from kvstore.storage.unpatched import is_patched
 from kvstore.values import (
     Append,
+    BatchStep,
     Compare,
     Consistency,
     Count,
@@ -300,7 +301,11 @@ class Client(SyncKeys):
             self, operations: Sequence[Put | Delete], **options: Unpack[BatchOptions]
         ) -> builtins.list[Written | KvstoreError]: ...
         @overload
-        def batch(self, operations: Sequence[Operation], **options: Unpack[BatchOptions]) -> BatchResults: ...
+        def batch(
+            self, operations: Sequence[Operation], **options: Unpack[BatchOptions]
+        ) -> builtins.list[Value | Written | KvstoreError | None]: ...
+        @overload
+        def batch(self, operations: Sequence[BatchStep], **options: Unpack[BatchOptions]) -> BatchResults: ...
         def batch(self, *args: Any, **options: Any) -> Any: ...
     else:
         batch = _blocking(AsyncClient.batch)

@@ -140,6 +140,7 @@ def test_weak_write_to_a_key_with_history_is_refused(db, prefix):
     for write in (
         lambda: db.put(key, "weak", consistency="weak"),
         lambda: db.delete(key, consistency="eventual"),
+        lambda: db.incr(key, consistency="weak"),
         lambda: db.put_many({key: "weak"}, consistency="weak"),
         lambda: db.delete_prefix(prefix, consistency="weak"),
     ):

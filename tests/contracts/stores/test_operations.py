@@ -177,7 +177,7 @@ INVALID_CALLS: list[tuple[Callable[[Any], object], type[Exception]]] = [
     (lambda db: db.get("k", at_least="yesterday"), kvstore.BadRequest),
     (lambda db: db.put("k", "v", keep_ttl=True, consistency="weak"), kvstore.NeedsStrong),
     (lambda db: db.delete_prefix(""), kvstore.BadRequest),
-    (lambda db: db.batch([Incr("k")]), TypeError),
+    (lambda db: db.batch([Touch("k", 5)]), TypeError),
     (lambda db: db.txn([]), kvstore.BadRequest),
     (lambda db: db.txn([Compare("k", exists=True)]), TypeError),
     (lambda db: db.txn([Incr("k")], [Compare("k")]), kvstore.BadRequest),

@@ -10,17 +10,23 @@ from limits.storage import storage_from_string
 from limits.strategies import FixedWindowRateLimiter
 
 import kvstore
-from kvstore import Client, Fence
+import kvstore.integrations.limits
+from kvstore import Append, Client, Fence, Get, Incr
 from tests.support.cli_runner import Cli
 from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import wait_until
+
+
+def reported(level: str, address: str) -> str:
+    return "strong" if address.startswith("etcd") else level  # Every write to etcd needs a quorum.
 
 
 def test_only_a_call_that_names_the_level_is_weak(address: str, key: str, idempotency_key: str) -> None:
     with kvstore.connect(address, consistency="weak", timeout=30) as db:
         for caller in (db, db.session()):
             assert caller.append(key, "a").level == "strong"
-            assert caller.append(key, "b", consistency="eventual").level == "eventual"
+            assert caller.append(key, "b", consistency="eventual").level == reported("eventual", address)
+        assert db.batch([Append(key, "c")])[0].level == "strong"
         assert db.append(key, "c", consistency="weak", idempotency_key=idempotency_key).level == "strong"
 
 
@@ -35,6 +41,19 @@ def test_weak_reads_of_a_client_include_its_changes_in_order(db: Client, key: st
     wait_until(lambda: [entry.value for entry in db.list(key, values=True)] == [b"4123"] * 8, "the delivery")
 
 
+@pytest.mark.parametrize("level", ["strong", "weak"])
+def test_batch_increments_and_appends_in_order(db: Client, key: str, level: kvstore.Consistency) -> None:
+    operations = [Incr(key, 4), Append(key, "x"), Incr(key), Get(key)]
+    total, written, failed, found = db.batch(operations, consistency=level)
+    assert (total, written.key, type(failed), found.value) == (4, key, kvstore.NotANumber, b"4x")
+
+
+def test_repeated_batch_counts_once(db: Client, key: str, idempotency_key: str) -> None:
+    assert [db.batch([Incr(key), Incr(key)], idempotency_key=idempotency_key) for _ in range(2)] == [[1, 2]] * 2
+    with pytest.raises(kvstore.BadRequest):
+        db.batch([Incr(key), Incr(key, 2)], idempotency_key=idempotency_key)
+
+
 def test_weak_change_rejects_what_needs_a_quorum(db: Client, key: str) -> None:
     for options in ({"min": 0}, {"max": 5}, {"if_match": None}, {"fence": Fence("lock", 1)}, {"w": 2}):
         with pytest.raises(kvstore.BadRequest):
@@ -46,7 +65,7 @@ def test_weak_change_rejects_what_needs_a_quorum(db: Client, key: str) -> None:
 def test_only_the_flag_weakens_a_command(address: str, key: str) -> None:
     cli = Cli([address])
     assert cli("append", key, "1", KVSTORE_CONSISTENCY="weak").json()["consistency"] == "strong"
-    assert cli("append", key, "1", "--consistency", "weak").json()["consistency"] == "weak"
+    assert cli("append", key, "1", "--consistency", "weak").json()["consistency"] == reported("weak", address)
     assert cli("incr", f"{key}n", "--consistency", "weak").out == b"1\n"
 
 

@@ -14,7 +14,7 @@ import msgspec
 from kvstore.backends.cluster.encoding.responses import batch_result_of, error_of_fields, receipt_of
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import BatchResults
-from kvstore.values import Get, Operation, Receipt, Written
+from kvstore.values import BatchStep, Get, Receipt, Written
 
 
 class _AppliedWrite(msgspec.Struct, gc=False):
@@ -34,10 +34,10 @@ class _AppliedWrites(msgspec.Struct, gc=False):
 _decode_applied_writes = msgspec.json.Decoder(_AppliedWrites).decode
 
 
-def decode(operations: Sequence[Operation], has_reads: bool, response: NodeResponse) -> BatchResults:
-    """Return the result or the error of each operation of a batch."""
+def decode(operations: Sequence[BatchStep], has_values: bool, response: NodeResponse) -> BatchResults:
+    """Return the result or the error of each operation of a batch. Puts and deletes have no values."""
     receipt = receipt_of(response.headers)
-    if not has_reads:  # A typed decoder is several times faster than dictionaries.
+    if not has_values:  # A typed decoder is several times faster than dictionaries.
         with suppress(msgspec.DecodeError, RecursionError):
             return _written(operations, _decode_applied_writes(response.body).results, receipt or Receipt())
     results: BatchResults = []
@@ -52,7 +52,7 @@ def decode(operations: Sequence[Operation], has_reads: bool, response: NodeRespo
     return results
 
 
-def _written(operations: Sequence[Operation], writes: list[_AppliedWrite], receipt: Receipt) -> BatchResults:
+def _written(operations: Sequence[BatchStep], writes: list[_AppliedWrite], receipt: Receipt) -> BatchResults:
     level = receipt.level or ""
     replicas = receipt.n or 0
     return [

@@ -24,11 +24,12 @@ from kvstore.backends.cluster.transport.node_endpoints import url_of
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
 from kvstore.values import (
+    BatchStep,
     Decision,
     Get,
+    Incr,
     ListPage,
     LockInfo,
-    Operation,
     Receipt,
     TxnStep,
     Value,
@@ -126,7 +127,7 @@ def describe_foreign_response(response: NodeResponse) -> str:
     )
 
 
-def batch_result_of(operation: Operation, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written:
+def batch_result_of(operation: BatchStep, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written | int:
     """Decode the JSON result of one successful operation of a batch.
 
     `receipt` says which replicas served the batch as a whole.
@@ -134,6 +135,8 @@ def batch_result_of(operation: Operation, result: Mapping[str, Any], receipt: Re
     if isinstance(operation, Get):
         value = value_bytes_of(result) or b""
         return Value(operation.key, value, result["version"], result["content_type"], result.get("expires_in"), receipt)
+    if isinstance(operation, Incr):
+        return msgspec.convert(result["value"], int)
     receipt = receipt or Receipt()
     return Written(operation.key, result["version"], receipt.level or "", result["acks"], receipt.n or 0, receipt)
 
