@@ -30,9 +30,9 @@ from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
 from kvstore.server.http.file_limits import connections_max, sockets_max
 from kvstore.server.http.handlers.watch import WatchStreams
-from kvstore.server.http.idempotency.change_ids import ChangeIds
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import query_parsers
+from kvstore.server.http.pipeline.change_ids import ChangeIds
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.routes import build_route_table

@@ -17,8 +17,8 @@ from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.server.http.handlers import atomic_operations
 from kvstore.server.http.handlers.operation_fields import weak_change
 from kvstore.server.http.idempotency import keys
-from kvstore.server.http.idempotency.change_ids import TEMPORARY_REJECTIONS
 from kvstore.server.http.pipeline import sessions
+from kvstore.server.http.pipeline.change_ids import TEMPORARY_REJECTIONS
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem
 from kvstore.server.http.responses.receipts import format_receipt

@@ -14,9 +14,9 @@ from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.admission.value_budget import ValueBudget
-from kvstore.server.http.idempotency.change_ids import ChangeIds
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParser
+from kvstore.server.http.pipeline.change_ids import ChangeIds
 from kvstore.server.metrics import Metrics
 
 

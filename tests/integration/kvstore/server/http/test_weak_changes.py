@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from kvstore.api.sessions import SessionVersions
 from kvstore.cluster.model.consistency import Level
-from kvstore.server.http.idempotency import change_ids
+from kvstore.server.http.pipeline import change_ids
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import in_flight, wait_until
