@@ -50,6 +50,7 @@ class LossyRelay:
         """Pass everything on again."""
         self._fault: tuple[bytes, bytes | None] | None = None
         self._outage_response: bytes | None = None
+        self.drops_next_write = False
 
     def serve(self) -> None:
         """Relay connections until the listener is shut down."""
@@ -69,6 +70,9 @@ class LossyRelay:
             while request := _read_request(stream):
                 if (response := self._outage_response) is not None:
                     client.sendall(response)
+                    break
+                if self.drops_next_write and is_write(request):
+                    self.drops_next_write = False
                     break
                 if (fault := self._fault) is not None and is_write(request):
                     self._writes_to_skip -= 1

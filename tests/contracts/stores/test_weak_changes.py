@@ -54,6 +54,14 @@ def test_repeated_batch_counts_once(db: Client, key: str, idempotency_key: str) 
         db.batch([Incr(key), Incr(key, 2)], idempotency_key=idempotency_key)
 
 
+def test_session_reads_on_after_an_estimate(db: Client, key: str) -> None:
+    session = db.session(consistency="weak")
+    assert session.incr(key, consistency="weak") == 1
+    session.get(key)
+    wait_until(lambda: db.get(key) is not None, "the delivery")
+    assert get_existing(session, key, consistency="strong").value == b"1"
+
+
 def test_weak_change_rejects_what_needs_a_quorum(db: Client, key: str) -> None:
     for options in ({"min": 0}, {"max": 5}, {"if_match": None}, {"fence": Fence("lock", 1)}, {"w": 2}):
         with pytest.raises(kvstore.BadRequest):

@@ -210,3 +210,13 @@ def test_no_call_runs_if_one_is_malformed(clients: dict[str, Client], bad: list[
     body = json.dumps([["PUT", "/v1/kv/malformed", {}, "eA=="], bad]).encode()
     assert clients["n1"].call("POST", "/v1/calls", body, {"Content-Type": "application/json"}).status == 400
     assert clients["n1"].get("malformed").status == 404
+
+
+async def test_weak_increments_share_requests_and_count_once_after_a_lost_response(relay: Relay) -> None:
+    async with kvstore.connect(relay.url, timeout=30) as client:
+        await client.get("weak")
+        await asyncio.gather(*(client.incr("weak", consistency="weak") for _ in range(64)))
+        assert relay.requests < 16
+        relay.loses_shared_response = True
+        totals = await asyncio.gather(*(client.incr("weak", consistency="weak") for _ in range(64)))
+        assert (sorted(totals), relay.loses_shared_response) == ([*range(65, 129)], False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from pathlib import Path
+from time import monotonic
 
 import pytest
 from limits import parse
@@ -12,11 +13,13 @@ from limits.strategies import FixedWindowRateLimiter
 
 import kvstore
 import kvstore.integrations.limits
+from kvstore.server.http.idempotency.change_ids import TRANSIT_S
 from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.client_helpers import get_existing
-from tests.support.cluster_harness import ClusterHarness
+from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.cut_off_site import cut_off_n1, sites_with_offline_token
 from tests.support.lossy_relay import CUT, http_error, lossy_relay
+from tests.support.ports import PortBlock
 
 
 @pytest.mark.parametrize("response", [CUT, http_error(502)], ids=["cut", "502"])
@@ -25,6 +28,18 @@ def test_retry_after_a_lost_response_counts_once(cluster3: ClusterHarness, respo
     with lossy_relay(cluster3.url("n1")) as relay, kvstore.connect(relay.address, timeout=30) as db:
         relay.fail_after_write(response)
         assert [db.incr(key, consistency="weak") for _ in range(2)] == [1, 2]
+
+
+@pytest.mark.extended
+def test_lost_request_is_repeated_at_the_address_that_the_node_advertises(cluster3: ClusterHarness) -> None:
+    with lossy_relay(cluster3.url("n3")) as relay, kvstore.connect(relay.address, timeout=30) as db:
+        cluster3.node_flags["n3"] = ["--http-advertise", relay.address.removeprefix("http://")]
+        cluster3.terminate("n3")
+        cluster3.restart("n3")
+        trusts_retries_s = monotonic() + TRANSIT_S
+        wait_until(lambda: monotonic() > trusts_retries_s, "the node to rule out an attempt before its restart")
+        relay.drops_next_write = True
+        assert (db.incr("dropped", consistency="weak"), relay.drops_next_write) == (1, False)
 
 
 def test_change_that_may_have_arrived_goes_to_no_other_endpoint(cluster3: ClusterHarness) -> None:
@@ -46,7 +61,7 @@ def test_retry_that_a_proxy_sends_to_another_node_is_not_applied(cluster3: Clust
         assert found is None or found.value == b"1"
 
 
-def test_unsent_change_goes_to_the_next_node(cluster3: ClusterHarness, ports) -> None:
+def test_unsent_change_goes_to_the_next_node(cluster3: ClusterHarness, ports: PortBlock) -> None:
     with kvstore.connect([f"127.0.0.1:{ports.base}", cluster3.url("n1")], timeout=30) as db:
         assert db.incr("unsent", consistency="weak") == 1
         assert get_existing(db, "unsent", consistency="weak").value == b"1"
