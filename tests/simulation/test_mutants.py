@@ -57,7 +57,7 @@ QUICK = (
     "no-relay",
     "requests-stay-on-broken-link",
     "round-waits-for-silent-replica",
-    *(name for name in BY_NAME if name.startswith("history-")),
+    *(name for name in BY_NAME if name.startswith(("history-", "outbox-"))),
 )
 """These mutants are caught within a few seeds. Which seed catches one changes with any new protocol message."""
 

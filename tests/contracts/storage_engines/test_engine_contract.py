@@ -144,8 +144,8 @@ async def test_displaced_write_is_stored_until_it_is_dropped(directories: Engine
 async def test_metadata_survives_a_restart(directories: EngineDirectories) -> None:
     engine = await directories.open_engine()
     assert dict(engine.metadata) == {}
-    await engine.write(StorageBatch(metadata={"topology": b"\0\xff", "ceiling": b"1"}))
-    await engine.write(StorageBatch(metadata={"ceiling": b"2"}))
+    await engine.write(StorageBatch(metadata={"topology": b"\0\xff", "ceiling": b"1", "gone": b""}))
+    await engine.write(StorageBatch(metadata={"ceiling": b"2"}, drop_metadata={"gone", "never there"}))
     assert dict(engine.metadata) == {"topology": b"\0\xff", "ceiling": b"2"}
     await engine.close()
     assert dict((await directories.open_engine()).metadata) == {"topology": b"\0\xff", "ceiling": b"2"}
