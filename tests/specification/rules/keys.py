@@ -70,24 +70,25 @@ class KeyRules(WriteRules):
         level=st.sampled_from(["weak", "eventual"]),
     )
     def weak_change(self, fields: dict[str, Any], guard: dict[str, Any], level: str) -> None:
-        """A node delivers the change a little later, and a file or etcd applies it at once."""
         operation = self.resolve(fields if "min" in guard and fields["kind"] == "append" else fields | guard)
-
-        def stored_version() -> str | None:
-            return getattr(self.succeed(self.client.get, operation.key, consistency="strong"), "version", None)
-
         for caller in self.callers():
-            before, method = stored_version(), getattr(caller, operation.kind)
+            before, method = self._stored_version(operation.key), getattr(caller, operation.kind)
             expected = self.predict(lambda: self.model.transact([operation], level)[0])
             self.compare(operation.kind, expected, self.call(method, **arguments(operation), consistency=level))
-            if isinstance(expected, Refused):
-                continue
-            self.succeed(caller.get, operation.key, consistency="weak")  # A session must not record an estimate.
-            end_s = self.environment.now() + (DELIVERY_S if self.store.is_cluster else 0)
-            while stored_version() == before:
-                require(self.environment.now() < end_s, "a weak change was not delivered", operation)
-                self.environment.sleep(0.02)
-            self.settle()
+            if not isinstance(expected, Refused):
+                self.succeed(caller.get, operation.key, consistency="weak")  # A session must not record an estimate.
+                self._wait_for_delivery(operation.key, before)
+                self.settle()
+
+    def _stored_version(self, key: str) -> str | None:
+        return getattr(self.succeed(self.client.get, key, consistency="strong"), "version", None)
+
+    def _wait_for_delivery(self, key: str, version_before: str | None) -> None:
+        """A node applies a weak change a little later, and a file or etcd applies it at once."""
+        end_s = self.environment.now() + (DELIVERY_S if self.store.is_cluster else 0)
+        while self._stored_version(key) == version_before:
+            require(self.environment.now() < end_s, "a weak change was not delivered", key)
+            self.environment.sleep(0.02)
 
     @step(key=keys, ttl=ttls)
     def create(self, key: str, ttl: float | None) -> None:
@@ -174,7 +175,9 @@ class KeyRules(WriteRules):
 
     @step(
         "Client.batch",
-        drawn_fields=st.lists(drawn("get", "put", "delete", without=("keep_ttl",)), min_size=1, max_size=4),
+        drawn_fields=st.lists(
+            drawn("get", "put", "delete", "incr", "append", without=("keep_ttl",)), min_size=1, max_size=4
+        ),
         level=levels,
     )
     def batch(self, drawn_fields: list[dict[str, Any]], level: str) -> None:
@@ -184,8 +187,17 @@ class KeyRules(WriteRules):
                 batch[index] = replace(operation, fence=None)
         if level != "strong":  # A weak read need not see a weak write that has only just been acknowledged.
             batch = [*{each.key: replace(each, condition=None, fence=None) for each in batch}.values()]
+        if level != "strong" and self.store.weak_quorum:  # A weak increment or append cannot have such a `w`.
+            batch = [each for each in batch if each.kind not in ("incr", "append")] or [Operation("get", KEYS[0])]
+        changed = [each.key for each in batch if level != "strong" and each.kind in ("incr", "append")]
+        before = {key: self._stored_version(key) for key in changed}
         options = self.level_options(level, "r") | self.level_options(level, "w")
-        self.check(lambda: self.model.batch(batch, level), self.client.batch, [*map(for_client, batch)], **options)
+        results = self.check(
+            lambda: self.model.batch(batch, level), self.client.batch, [*map(for_client, batch)], **options
+        )
+        for operation, result in zip(batch, results, strict=True):
+            if operation.key in before and not isinstance(result, Exception):
+                self._wait_for_delivery(operation.key, before[operation.key])
 
     @step("Client.put_many", "Client.get_many", chosen=st.lists(keys, min_size=1, unique=True), ttl=ttls)
     def put_and_get_many(self, chosen: list[str], ttl: float | None) -> None:
