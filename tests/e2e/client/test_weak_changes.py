@@ -13,7 +13,7 @@ from limits.strategies import FixedWindowRateLimiter
 
 import kvstore
 import kvstore.integrations.limits
-from kvstore.server.http.idempotency.change_ids import TRANSIT_S
+from kvstore.server.http.pipeline.change_ids import TRANSIT_S
 from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import ClusterHarness, wait_until
