@@ -31,6 +31,7 @@ WORKLOADS = (
     "watch",
     "snapshot",
     "history",
+    "weak-changes",
 )
 """The workload names from kvstore/tools/verify/plan.py, repeated here so that `--help` need not import the client."""
 RATE_MAX = 5_000

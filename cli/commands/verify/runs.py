@@ -39,6 +39,7 @@ from kvstore.tools.verify.runs import RunResult, run_local, run_on_nodes
 from kvstore.tools.verify.verdict import Verdict
 from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
 from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
+from kvstore.tools.verify.workloads.weak_changes import WeakChangeWorkload
 from kvstore.values import Get
 
 NEEDS_REPLICAS = "convergence"
@@ -167,12 +168,12 @@ async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[st
         except KvstoreError as error:
             if error.status == 404 or error.code == "not-yet-supported":
                 return dict.fromkeys(newer, "a node runs an older kvstore version that lacks the required features")
-    if SnapshotWorkload.name in newer:
-        for address in addresses:
-            store = store_for_address([address], plan.credentials, idempotent=False)
-            if skipped := await unsupported_workloads(store, [SnapshotWorkload.name], plan.prefix):
-                return skipped
-    return {}
+    probed = [name for name in newer if name in (SnapshotWorkload.name, WeakChangeWorkload.name)]
+    skipped: dict[str, str] = {}
+    for address in addresses if probed else ():
+        store = store_for_address([address], plan.credentials, idempotent=False)
+        skipped |= await unsupported_workloads(store, probed, plan.prefix)
+    return skipped
 
 
 def _require_permissions(plan: RunPlan, allowed: Iterable[str]) -> None:

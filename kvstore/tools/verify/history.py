@@ -142,6 +142,10 @@ class OperationKind(StrEnum):
     On success, `value` maps keys to the values that they would have afterwards, and `unknown` lists the keys that the
     store cannot restore. The invocation has `past` if that time had passed on the clocks of all nodes.
     """
+    DRAIN = "drain"
+    """Wait for the node `key` to deliver its outbox. On success, `value` is "empty", "waiting" or "unreachable"."""
+    DISK_LOSS = "disk-loss"
+    """A fault that has stopped the node `key`, and will erase its disk or remove it from the cluster."""
 
 
 class HistoryError(Exception):

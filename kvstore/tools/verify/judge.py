@@ -17,6 +17,7 @@ from kvstore.tools.verify.checkers import (
     sets,
     votes,
     watches,
+    weak_changes,
     write_order,
 )
 from kvstore.tools.verify.checkers.registers import SearchBudget
@@ -78,7 +79,10 @@ def judge(
     parts = []
     if registers.needs_search(history):
         parts += [registers.check(history, initial=initial, budget=budget, progress=progress, explain=explain_register)]
-    parts += [check(history) for applies_to, check in CHECKERS if any(map(applies_to, history))]
+    excused = weak_changes.excuse_losses(history)
+    parts += [check(excused) for applies_to, check in CHECKERS if any(map(applies_to, history))]
+    if any(map(weak_changes.is_weak_change, history)):
+        parts += [weak_changes.check(history)]
     if not parts:
         reason = "there are no operations" if not len(history) else "there are no operations with a guarantee to check"
         return CheckResult("nothing", Verdict.UNDECIDED, notes=(*history.notes, f"{reason}, so nothing was checked"))

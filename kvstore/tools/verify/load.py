@@ -15,8 +15,9 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
 from kvstore.tools.verify.faults.schedule import KINDS, FaultSchedule
-from kvstore.tools.verify.history import History, Recorder
+from kvstore.tools.verify.history import History, OperationKind, Recorder
 from kvstore.tools.verify.plan import WORKLOADS, RunPlan
+from kvstore.tools.verify.workloads.weak_changes import WeakChangeWorkload
 from kvstore.tools.verify.workloads.worker import MemberClients, RunJournal, Workload, WorkloadClient
 from kvstore.values import Delete
 
@@ -64,7 +65,7 @@ class LoadGenerator:
         self,
         plan: RunPlan,
         nodes: Mapping[str, str],
-        spare_addresses: Sequence[str] = (),
+        spare_addresses: Mapping[str, str] | None = None,
         *,
         clocks_agree: bool = False,
     ) -> None:
@@ -73,12 +74,12 @@ class LoadGenerator:
         Args:
             plan: The settings of the verification run.
             nodes: Maps a name to the address of each kvstore node, engine member or file.
-            spare_addresses: The addresses of nodes that join and leave the cluster during the run.
+            spare_addresses: The same for the nodes that join and leave the cluster during the run.
             clocks_agree: Whether the nodes' clocks are known to agree for the whole run.
         """
         self.plan = plan
         self._addresses = nodes
-        self._spare_addresses = spare_addresses
+        self._spare_addresses = spare_addresses or {}
         self._clocks_agree = clocks_agree
         self._exit_stack = AsyncExitStack()
         self.journal = RunJournal(
@@ -88,6 +89,7 @@ class LoadGenerator:
         self._members = MemberClients(
             {without_user(address): self._new_client([address], TIMEOUT_S) for address in addresses},
             Nodes(addresses, plan.credentials, retry=False) if backend_kind(addresses) == "cluster" else None,
+            {**nodes, **self._spare_addresses},
         )
         self._workers: list[tuple[Workload, WorkloadClient]] = []
         for workload_index, name in enumerate(plan.workloads):
@@ -125,6 +127,11 @@ class LoadGenerator:
             worker.store.timeout_s = TIMEOUT_S
         self._workers = [(workload, worker) for workload, worker in self._workers if workload.name not in skipped]
         return skipped
+
+    def record_disk_loss(self, node: str) -> None:
+        if (name := WeakChangeWorkload.name) in self.plan.workloads:
+            recorder = self.journal.recorder
+            recorder.ok(recorder.begin(next(self.journal.numbers), OperationKind.DISK_LOSS, node, workload=name))
 
     def history(self) -> History:
         """Return the history recorded so far."""
@@ -259,7 +266,7 @@ class LoadGenerator:
             workload,
             [self._addresses[names[0]]]
             if is_pinned
-            else [*self._spare_addresses, *(self._addresses[name] for name in names)],
+            else [*self._spare_addresses.values(), *(self._addresses[name] for name in names)],
             names[0] if is_pinned else None,
             random.Random(f"{self.plan.seed}/{workload}/{number}"),
             TIMEOUT_S,

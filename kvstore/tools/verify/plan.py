@@ -17,6 +17,7 @@ from kvstore.tools.verify.workloads.mixed import MixedWorkload
 from kvstore.tools.verify.workloads.sessions import SessionWorkload
 from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
 from kvstore.tools.verify.workloads.watches import WatchWorkload
+from kvstore.tools.verify.workloads.weak_changes import WeakChangeWorkload
 from kvstore.tools.verify.workloads.worker import Workload
 
 BASIC_WORKLOADS: tuple[type[Workload], ...] = (
@@ -37,6 +38,7 @@ TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     WatchWorkload,
     SnapshotWorkload,
     HistoryWorkload,
+    WeakChangeWorkload,
 )
 """The test workloads that need transactions or other newer features, and so cannot run on older kvstore nodes."""
 WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}

@@ -6,7 +6,7 @@ import asyncio
 import random
 import shutil
 import signal
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -69,6 +69,8 @@ class FaultyCluster(LocalCluster):
         self.epoch = 0
         """The highest epoch (version of the membership) that any node has reported during a test's membership changes.
         """
+        self.on_disk_loss: Callable[[str], None] = lambda name: None
+        """Called with the name of a stopped node whose data a fault is about to erase or abandon."""
         self._directory = directory
         self.small_disk = small_disk
         addresses = {
@@ -142,6 +144,7 @@ class FaultyCluster(LocalCluster):
 
     def wipe_data_directory(self, name: str) -> None:
         """Delete everything in a node's data directory except its log file. The node must be stopped."""
+        self.on_disk_loss(name)
         directory = self.processes[name].plan.directory
         for entry in directory.iterdir():
             if entry.is_dir():

@@ -18,7 +18,7 @@ from kvstore.backends.cluster.nodes import Request
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, OutcomeUnknown
 from kvstore.tools.verify.history import OperationKind
-from kvstore.tools.verify.workloads.keys import read_counter, read_fields, write_fields
+from kvstore.tools.verify.workloads.keys import read_counter, read_elements, read_fields, write_fields
 from kvstore.tools.verify.workloads.worker import Completion, RotatingKeyWorkload, WorkloadClient
 from kvstore.values import Append, Incr, Value, Written
 
@@ -139,11 +139,7 @@ class IdempotencyWorkload(RotatingKeyWorkload):
             await self._send_twice(worker, request)
 
     async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
-        """Read the list stored in `key`, and record the operation as a read of a set."""
-        request = partial(worker.client.get, key, consistency="strong")
-        return await worker.call(
-            OperationKind.READ_ALL, key, request, lambda found: {"value": [] if found is None else found.text.split()}
-        )
+        return await read_elements(worker, key)
 
     async def _new_request_id(self, worker: WorkloadClient) -> str | None:
         """Generate a request id, which is an idempotency key that is based on a node's clock.

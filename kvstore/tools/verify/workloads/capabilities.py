@@ -40,6 +40,7 @@ PROBES: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
     "session": lambda client, key: client.session().get(key, consistency="weak"),
     "watch": _watch,
     "snapshot": lambda client, key: client.count(key, snapshot=True),
+    "weak-changes": lambda client, key: client.incr(key, consistency="weak"),
 }
 """For each workload, a request that uses the feature it needs beyond plain reads and writes."""
 

@@ -240,6 +240,14 @@ async def read_counter(worker: WorkloadClient, key: str) -> Completion[Value | N
     )
 
 
+async def read_elements(worker: WorkloadClient, key: str) -> Completion[Value | None]:
+    """Read the words that were appended to `key`, and record the operation as a read of a set."""
+    request = partial(worker.client.get, key, consistency="strong")
+    return await worker.call(
+        OperationKind.READ_ALL, key, request, lambda found: {"value": [] if found is None else found.text.split()}
+    )
+
+
 async def increment(client: AsyncClient, key: str) -> None:
     """Add 1 to a counter by compare-and-set. Retry after a conflict, but raise any other error immediately."""
     for attempts_left in range(ATTEMPTS_MAX, 0, -1):

@@ -125,6 +125,7 @@ class WorkloadClient:
             clocks_agree: Whether to record with each operation that the nodes' clocks are known to agree.
         """
         self._journal = journal
+        self.recorder = journal.recorder
         self._workload = workload
         self.node = node
         self.rng = rng
@@ -154,8 +155,8 @@ class WorkloadClient:
 
     def record_event(self, watcher: int, key: str, value: str | None, version: str) -> None:
         """Record in the history that the client with the id `watcher` received a watch event."""
-        call = self._journal.recorder.begin(watcher, OperationKind.EVENT, key, workload=self._workload, watcher=watcher)
-        self._journal.recorder.end(call, Outcome.OK, value=value, version=version)
+        call = self.recorder.begin(watcher, OperationKind.EVENT, key, workload=self._workload, watcher=watcher)
+        self.recorder.end(call, Outcome.OK, value=value, version=version)
 
     def write_options(self, level: Consistency) -> dict[str, Any]:
         """Return the client's keyword arguments for a write at the given consistency level."""
@@ -231,6 +232,8 @@ class MemberClients:
     """A client for each member that talks only to that member. The keys are the addresses without credentials."""
     nodes: Nodes | None
     """The HTTP connection to kvstore nodes, for raw and admin requests. None for an engine or a file."""
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """The address of each node by name, including the nodes that join and leave during the run."""
 
 
 class Workload(ABC):
