@@ -42,8 +42,10 @@ CLAIMS = {
     "majority-continues": "Strong writes continue at the other two sites",
     "cut-off-stale": "A weak read at the cut-off site returns the last value that the site received",
     "diverged": "During the partition, each side reads its own weak write of the same key",
+    "counted-apart": "During the partition, both sides increment the same counter",
     "reconnected": "After the site reconnects, every node has the writes of both sides",
     "superseded": "The newer of two weak writes supersedes the older one at every site",
+    "counted": "The counter ends at the exact sum of the increments of both sides",
 }
 """The guarantees that `kvstore demo` checks, by the name under which they appear in the JSON output."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.cli.commands.demo.cluster import DemoCluster
-from kvstore.cli.commands.demo.narrator import Narrator
+from kvstore.cli.commands.demo.narrator import Narrator, poll_until
 from kvstore.cli.commands.demo.steps import describe_receipt, wait_for_same_versions, write_until_rejected
 
 CUT_OFF_NODE = "n3"
@@ -12,6 +12,8 @@ OLD_PRICE, NEW_PRICE = "10", "12"
 OLDER_BANNER, NEWER_BANNER = "Spring sale", "Summer sale"
 CUT_OFF_WRITES = {"theme": "dark", "sensor": "21.5"}
 """The keys that only the cut-off site writes, with their values."""
+VIEWS = {CUT_OFF_NODE: 3, MAJORITY_NODE: 4}
+"""How often each side of the partition increments the counter."""
 
 
 async def cut_off_site(cluster: DemoCluster, narrator: Narrator) -> None:
@@ -71,13 +73,24 @@ async def cut_off_site(cluster: DemoCluster, narrator: Narrator) -> None:
         f"{CUT_OFF_NODE} now reads {banners[CUT_OFF_NODE]!r}, and {MAJORITY_NODE} reads {banners[MAJORITY_NODE]!r}.",
     )
 
+    counts = {}
+    for name, views in VIEWS.items():
+        for _ in range(views):
+            counts[name] = await cluster.clients[name].incr("page-views", consistency="weak")
+    narrator.record(
+        "counted-apart",
+        counts == VIEWS,
+        f"Both sides count page views with weak increments of the same key. {CUT_OFF_NODE} counts to "
+        f"{counts[CUT_OFF_NODE]}, and {MAJORITY_NODE} counts to {counts[MAJORITY_NODE]}.",
+    )
+
 
 async def reconnect_site(cluster: DemoCluster, narrator: Narrator) -> None:
-    """Restore the links, and check that every node ends with the newest write of each key."""
+    """Restore the links, and check that every node ends with the newest write of each key and the exact count."""
     narrator.begin_step("The site reconnects")
     narrator.explain(
-        "The demo restores the network, and the nodes exchange the writes that they missed. Of two weak writes to "
-        "one key, the one with the later timestamp wins."
+        "The demo restores the network, and the nodes exchange the writes that they missed. Of two weak puts of "
+        "one key, the one with the later timestamp wins, but weak increments add up."
     )
     started_s = narrator.elapsed_s
     cluster.links.heal()
@@ -96,6 +109,19 @@ async def reconnect_site(cluster: DemoCluster, narrator: Narrator) -> None:
         banners == {NEWER_BANNER},
         f"Weak reads of the key that both sides wrote return {_describe_values(banners)}. {CUT_OFF_NODE} had "
         f"acknowledged {OLDER_BANNER!r}, so use the strong level for writes that must not be lost.",
+    )
+
+    expected_sum = sum(VIEWS.values())
+
+    async def read_delivered_sum() -> int | None:
+        found = await cluster.clients[MAJORITY_NODE].get("page-views", consistency="strong")
+        return int(found.text) if found is not None and int(found.text) >= expected_sum else None
+
+    total = await poll_until(read_delivered_sum, "the increments of both sides")
+    narrator.record(
+        "counted",
+        total == expected_sum,
+        f"The sides counted {' and '.join(map(str, VIEWS.values()))} page views, and a strong read returns {total}.",
     )
 
 
