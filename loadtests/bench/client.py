@@ -36,6 +36,9 @@ CALLS = {
     "lock": "lock and unlock",
 }
 """The title of each call, by the name of its method in KvstoreCalls and EtcdCalls."""
+WEAK_CALLS = {"weak_put": "weak put", "weak_incr": "weak increment of one counter"}
+"""The calls that etcd does not offer."""
+TITLES = CALLS | WEAK_CALLS
 CALLERS = (1, 64)
 VALUE = b"v" * 255
 FILL_BATCH = 100
@@ -77,6 +80,12 @@ class KvstoreCalls:
     async def lock(self, caller: int) -> None:
         async with self._client.lock(f"lock/{caller}", ttl=LOCK_TTL_S):
             pass
+
+    async def weak_put(self, caller: int) -> None:
+        await self._client.put(f"weak/{self._key()}", VALUE, consistency="weak")  # These keys have no strong writes.
+
+    async def weak_incr(self, caller: int) -> None:
+        await self._client.incr("counter", consistency="weak")
 
 
 class EtcdCalls:
@@ -167,18 +176,20 @@ async def _compare(
             await store.fill(keys[first : first + FILL_BATCH])
         rows = []
         for name, callers in itertools.product(names, CALLERS):
-            click.echo(f"Measuring {CALLS[name]}, {callers} at once.", err=True)
-            calls = [getattr(store, name) for store in stores]
+            click.echo(f"Measuring {TITLES[name]}, {callers} at once.", err=True)
+            calls = [getattr(store, name) for store in stores if hasattr(store, name)]
             for call in calls:
                 await call_rate(call, callers, min(seconds, WARM_UP_S))
             rates = [[await call_rate(call, callers, seconds) for call in calls] for _ in range(rounds)]
             row = [
-                CALLS[name],
+                TITLES[name],
                 str(callers),
                 *(f"{statistics.median(column):,.0f}" for column in zip(*rates, strict=True)),
             ]
-            if len(stores) > 1:
+            if len(calls) > 1:
                 row.append(f"{statistics.median(ours / theirs for ours, theirs in rates):.2f}")
+            elif len(stores) > 1:
+                row += ["", ""]
             rows.append(row)
         return rows
 
@@ -232,7 +243,7 @@ def main() -> None:
 
 
 @main.command("calls")
-@click.argument("names", nargs=-1, type=click.Choice(list(CALLS)))
+@click.argument("names", nargs=-1, type=click.Choice(list(TITLES)))
 @click.option("--rounds", type=click.IntRange(1), default=3, help="Rounds per call and store. The medians are shown.")
 @click.option("--seconds", type=click.FloatRange(0, min_open=True), default=2.0, help="The length of a round.")
 @click.option("--keys", type=click.IntRange(1), default=10_000, help="The number of keys that the calls choose from.")
@@ -246,7 +257,7 @@ def calls_command(names: tuple[str, ...], rounds: int, seconds: float, keys: int
         headings += ["etcd/s", "ratio"]
         caption += " etcd is reached through gRPC. A ratio above 1 means that kvstore is faster."
     with start_systems("none" if missing else "etcd", 3) as running:
-        rows = asyncio.run(_compare(running, names or list(CALLS), keys, rounds, seconds))
+        rows = asyncio.run(_compare(running, names or list(TITLES), keys, rounds, seconds))
     print_markdown(caption, headings, rows)
 
 

@@ -9,17 +9,18 @@ import sys
 import click
 
 from loadtests.bench.client import etcd_unavailable_reason
+from loadtests.bench.sites.counters import print_counters
 from loadtests.bench.sites.outages import CUT_OFF_S, FAILOVER_S, print_cut_off, print_failover
 from loadtests.bench.sites.round_trips import print_round_trips
 
-PARTS = ("round-trips", "failover", "cut-off")
+PARTS = ("round-trips", "counters", "failover", "cut-off")
 POSITIVE = click.FloatRange(0, min_open=True)
 
 
 @click.command(context_settings={"show_default": True})
 @click.argument("parts", nargs=-1, type=click.Choice(PARTS))
 @click.option("--rtt-ms", type=POSITIVE, default=60.0, help="The round trip time between two sites.")
-@click.option("--keys", type=click.IntRange(1), default=20, help="The number of keys per site in round-trips.")
+@click.option("--keys", type=click.IntRange(1), default=20, help="Keys per site in round-trips and counters.")
 @click.option(
     "--seconds",
     type=POSITIVE,
@@ -41,6 +42,8 @@ def main(parts: tuple[str, ...], rtt_ms: float, keys: int, seconds: float | None
         click.echo(f"Measuring {part}.", err=True)
         if part == "round-trips":
             print_round_trips(stores, rtt_ms, keys)
+        elif part == "counters":
+            print_counters(rtt_ms, keys)
         elif part == "failover":
             print_failover(stores, rtt_ms, seconds or FAILOVER_S)
         else:

@@ -17,10 +17,12 @@ WEAK_GET = "weak get"
 WEAK_PUT_NEW = "weak put of a new key"
 WEAK_PUT = "weak put after a strong put"
 EVENTUAL_PUT = "eventual put after a strong put"
+WEAK_INCR = "weak increment"
 REPEATED = frozenset({PUT, CALLS["cas"], CALLS["txn"], CALLS["lock"]})
 """These calls are measured on their second use of a key or lock, which is the usual case in an application."""
 SECOND_KEY = "-second"
 """The suffix of a transaction's second key. The eventual put uses that key, because the weak put uses the first."""
+COUNTER_KEY = "-counter"
 
 
 def kvstore_calls(client: kvstore.AsyncClient) -> Calls:
@@ -42,6 +44,7 @@ def kvstore_calls(client: kvstore.AsyncClient) -> Calls:
         WEAK_PUT_NEW: lambda key: client.put(f"{key}-new", VALUE, consistency="weak"),
         WEAK_PUT: lambda key: client.put(key, VALUE, consistency="weak"),
         EVENTUAL_PUT: lambda key: client.put(key + SECOND_KEY, VALUE, consistency="eventual"),
+        WEAK_INCR: lambda key: client.incr(key + COUNTER_KEY, consistency="weak"),
     }
 
 

@@ -30,9 +30,14 @@ def run(arguments: str) -> dict[str, dict[str, str]]:
 
 def test_a_strong_put_takes_at_least_one_round_trip_with_every_client() -> None:
     table = run("round-trips --keys 1")
-    assert len(table) == 10
+    assert len(table) == 11
     assert list(table["put again"]) == ["kvstore, local node", "kvstore, all nodes", *STORES[1:]]
     assert all(float(round_trips) >= 1 for round_trips in table["put again"].values())
+
+
+def test_an_increment_takes_time_to_reach_another_site() -> None:
+    table = run("counters --keys 1")
+    assert float(table["until a weak read at another site sees it"]["mean, round trips"]) >= 0.5
 
 
 def test_failover_is_measured_for_both_faults() -> None:
