@@ -24,6 +24,7 @@ PAGES = (
     PAGE.with_name("watch.md"),
     PAGE.with_name("history.md"),
     ROOT / "docs/getting-started/consistency.md",
+    PAGE.with_name("three-sites.md"),
 )
 BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 PORTS = ("7001", "7002", "7003")
@@ -61,7 +62,7 @@ def test_every_expected_section_has_a_python_example() -> None:
         "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
         "Use a local file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
         "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
-        "Require more replicas", "JSON values", "Register a key", "History from Python",
+        "Require more replicas", "JSON values", "Register a key", "History from Python", "Change data at several sites",
     }  # fmt: skip
 
 
