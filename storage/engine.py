@@ -31,6 +31,8 @@ class StorageBatch:
     """The (key, version) of overwritten weak writes that no longer need to be kept. Never overlaps `displaced`."""
     metadata: dict[str, bytes] = field(default_factory=dict)
     """Node metadata entries to write, such as the cluster id, the topology and the upper bound of the ballot clock."""
+    metadata_writes: int = 0
+    """How often `metadata` was set. Many requests can write one entry, and they make the batch worth a wait."""
     drop_metadata: set[str] = field(default_factory=set)
     """The names of the node metadata entries to delete. Never overlaps `metadata`."""
     drop: set[bytes] = field(default_factory=set)

@@ -172,6 +172,7 @@ class GroupCommit:
         """Queue a write of one node metadata entry. Return the batch number."""
         self._pending.drop_metadata.discard(name)
         self._pending.metadata[name] = value
+        self._pending.metadata_writes += 1
         return self._schedule_commit()
 
     def drop_metadata(self, name: str) -> int:
@@ -246,7 +247,7 @@ class GroupCommit:
                     return
                 await self._wait_for_work()
                 continue
-            if is_busy or len(self._pending.states) > QUIET_ROWS_MAX:
+            if is_busy or _writes(self._pending) > QUIET_ROWS_MAX:
                 await self._wait_for_more_rows()
             self._in_flight, self._pending = self._pending, StorageBatch()
             ticket = self.open_batch
@@ -260,7 +261,7 @@ class GroupCommit:
             except Exception as failure:
                 self._fail(failure)
                 return
-            is_busy = len(self._in_flight.states) + len(self._pending.states) > QUIET_ROWS_MAX
+            is_busy = _writes(self._in_flight) + _writes(self._pending) > QUIET_ROWS_MAX
             self._in_flight = _NO_BATCH
             self.committed = ticket
             for callback in self._callbacks.pop(ticket, ()):
@@ -321,13 +322,13 @@ class GroupCommit:
     async def _wait_for_more_rows(self) -> None:
         """Delay the commit while more writes keep arriving, up to a size limit and a time limit.
 
-        The delay ends with the first event loop iteration that changes no further key. Other kinds of rows, such as
-        metadata, do not extend it, so a batch with only such rows waits for one iteration.
+        The delay ends with the first event loop iteration that changes no further key or metadata. Other kinds of
+        rows do not extend it, so a batch with only such rows waits for one iteration.
         """
         clock = asyncio.get_running_loop().time
         deadline_s = clock() + GATHER_S_MAX
         before = -1
-        while before < (rows := len(self._pending.states)) < GATHER_ROWS_MAX and clock() < deadline_s:
+        while before < (rows := _writes(self._pending)) < GATHER_ROWS_MAX and clock() < deadline_s:
             before = rows
             await asyncio.sleep(0)
 
@@ -358,6 +359,10 @@ class GroupCommit:
             asyncio.get_running_loop().call_exception_handler(
                 {"message": "A commit callback raised an exception. The commit itself succeeded.", "exception": error}
             )
+
+
+def _writes(batch: StorageBatch) -> int:
+    return len(batch.states) + batch.metadata_writes
 
 
 def _size(batch: StorageBatch) -> int:

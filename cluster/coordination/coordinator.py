@@ -74,6 +74,7 @@ class Coordinator:
         self._weak_writer = weak_writer
         self._primary = primary
         self._displaced = weak_writer.displaced
+        self.deferred = self._displaced.deferred
         self.gate = WriteGate(services.context.clock)
         self.reader = KeyReader(services, self.submit_one, self._displaced.deferred)
         self.read = self.reader.read

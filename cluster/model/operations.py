@@ -28,6 +28,7 @@ is stored with the key so that a retry can replay it, and is sent with every lat
 """
 _INTEGER = rb"\s{0,8}[-+]?[0-9]{1,%d}\s{0,8}" % DIGITS_MAX
 """The pattern of a counter. It is compiled on first use, because every command imports this module."""
+_COUNTER_END = 10**DIGITS_MAX
 _ABSENT = Record(NONE, NONE, False, None)
 
 
@@ -270,14 +271,13 @@ def _apply_action(operation: AtomicOperation, record: Record, version: int) -> R
 
 
 def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
-    if record.value is not None and not re.fullmatch(_INTEGER, record.value):
+    value = record.value
+    if value is not None and not (value.isdigit() and len(value) <= DIGITS_MAX) and not re.fullmatch(_INTEGER, value):
         return InvalidValue("not-a-number", record.version)
-    number = int(record.value or 0)
+    number = int(value or 0)
     total = number + int(add.by)
-    if int(add.minimum or total) <= total <= int(add.maximum or total) and re.fullmatch(
-        _INTEGER, text := b"%d" % total
-    ):
-        return text
+    if int(add.minimum or total) <= total <= int(add.maximum or total) and abs(total) < _COUNTER_END:
+        return b"%d" % total
     return InvalidValue("out-of-range", _version(record), str(number))
 
 

@@ -49,19 +49,12 @@ class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
         ttl_ms = self.expires_at_ms and max(self.expires_at_ms - now_ms, 1)
         return AtomicOperation(self.action, ttl_ms=ttl_ms, now_ms=now_ms)
 
-    def combined_with(self, later: WaitingChange) -> WaitingChange | None:
-        """Return one change with the effect of this one and the next one of its key, or None if there is none."""
+    def joined_with(self, later: WaitingChange) -> WaitingChange | None:
+        """Return one append with the effect of this change and the next one of its key, or None if there is none."""
         first, second = self.action, later.action
-        if (self.run, self.expires_at_ms, self.ends_with_key) != (later.run, later.expires_at_ms, later.ends_with_key):
-            return None
-        action: AddAction | AppendAction
-        if type(first) is AddAction and type(second) is AddAction:
-            action = AddAction(str(int(first.by) + int(second.by)))
-        elif type(first) is AppendAction and type(second) is AppendAction:
-            action = replace(first, value=first.value + second.value)
-        else:
-            return None
-        return replace(self, action=action, requests=self.requests + later.requests)
+        if type(first) is AppendAction and type(second) is AppendAction and self.expires_at_ms == later.expires_at_ms:
+            return replace(self, action=replace(first, value=first.value + second.value))
+        return None
 
 
 class Base(Struct, frozen=True, array_like=True, gc=False):

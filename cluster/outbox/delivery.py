@@ -25,7 +25,6 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.keys import REGISTER_PREFIX, escape_key
 from kvstore.cluster.model.operations import (
-    AppendAction,
     AtomicOperation,
     OperationFailed,
     OperationResult,
@@ -302,6 +301,5 @@ def _combine(changes: Sequence[WaitingChange]) -> list[WaitingChange]:
     """Combine the neighbouring appends of a key, because each operation copies the whole value."""
     combined = [changes[0]]
     for change in changes[1:]:
-        is_append = type(change.action) is AppendAction
-        combined[-1:] = [both] if is_append and (both := combined[-1].combined_with(change)) else [combined[-1], change]
+        combined[-1:] = [both] if (both := combined[-1].joined_with(change)) else [combined[-1], change]
     return combined

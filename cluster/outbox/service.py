@@ -13,13 +13,14 @@ from kvstore.cluster.coordination.driver import HasDeadline
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
-from kvstore.cluster.model.operations import OperationFailed, evaluate
+from kvstore.cluster.model.intents import visible_record
+from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationFailed, evaluate
 from kvstore.cluster.model.outbox import ChangeRequest, WaitingChange
 from kvstore.cluster.model.requests import PolicyViolation, ReadOk, ReadRequest, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.outbox.delivery import Delivery
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, ReplicaState
 
 READ_TIMEOUT_S = 1.0
 """How long a change waits for another node's replica of its key. It is then stored without knowing the value."""
@@ -27,6 +28,7 @@ OUTBOX_FULL = (
     "this node has no space for more weak increments and appends until it has delivered the waiting ones. "
     "Bring the missing nodes back"
 )
+_UNKNOWN = Unknown(1, 0, (), None)
 OnOutcome = Callable[[Any], None]
 
 
@@ -43,6 +45,7 @@ class Outbox:
         self._services = services
         self._ballots = services.context.ballots
         self._coordinator = coordinator
+        self._deferred = coordinator.deferred
         self._policies = policies
         self._enforcer = enforcer
         self._run_id = services.context.random.getrandbits(63)
@@ -58,15 +61,24 @@ class Outbox:
         """Store a change, and pass an OperationResult with this node's estimate, or a failure, to `on_outcome`."""
         key = request.key
         health = self._services.health
+        deadline_s = self._services.context.clock.monotonic_s() + request.timeout_s
         if health.flags and (rejection := self._rejection()) is not None:
             on_outcome(rejection)
         elif key.startswith(self._policies.prefixes) and self._policies.table.policy_of(key).keep_versions:
             on_outcome(PolicyViolation(key, 0))
+        elif not health.flags and (state := self._own_state(key)) is not None:
+            # The state may not be on disk yet, but it gets there no later than the change.
+            self._add(request, deadline_s, None, on_outcome, ReadOk(visible_record(state.record), 1, ()))
         else:
-            deadline_s = self._services.context.clock.monotonic_s() + request.timeout_s
             read = ReadRequest(key, request.level, 1, min(READ_TIMEOUT_S, request.timeout_s / 2), ignores_intent=True)
             on_read = partial(self._add, request, deadline_s, self.store.by_key.get(key), on_outcome)
             self._coordinator.reader.begin_read(read, on_read)
+
+    def _own_state(self, key: bytes) -> ReplicaState | None:
+        """Return the key's state if this node's replica has it in memory, and a weak read would show nothing newer."""
+        topology = self._services.topology()
+        is_replica = topology.change is None and self._services.node_id in topology.replicas_of(key)
+        return self._services.replica.peek(key) if is_replica and key not in self._deferred else None
 
     def _rejection(self) -> object:
         health = self._services.health
@@ -82,47 +94,39 @@ class Outbox:
         current = found.record if isinstance(found, ReadOk) else None
         outbox = self.store.by_key.get(key) or earlier or KeyOutbox()
         before = outbox.estimate(current, now_ms)
-        change = self._new_change(request, outbox, before, now_ms)
-        operation = change.operation(now_ms)
+        expiry = _expiry_of(request, outbox, before, now_ms)
+        operation = AtomicOperation(request.action, ttl_ms=request.ttl_ms, now_ms=now_ms)
         is_limited = key.startswith(self._policies.prefixes)
         limited = self._enforcer.limit_growth(key, operation) if is_limited else operation
-        evaluated = evaluate([limited], before, self._ballots.next_ballot())
+        evaluated = evaluate((limited,), before, self._ballots.next_ballot())
         if isinstance(evaluated, OperationFailed):
             on_outcome(self._enforcer.violation_of(key, operation, evaluated.reason) or evaluated.reason)
             return
         topology = self._services.topology()
-        may_leave = topology.is_changed and topology.is_transient(self._services.node_id)
-        if (stored := self._store(change, may_combine=not may_leave)) is None:
-            on_outcome(ReplicasUnavailable(1, 0, (), OUTBOX_FULL))
-            return
-        stored.cached = stored.start_from(current), evaluated.record
-        result = replace(evaluated.results[0], replicas=(topology.name_of(self._services.node_id),))
-        response = _Response(self._services, deadline_s, on_outcome, result, Unknown(1, 0, (), None))
+        node_id = self._services.node_id
+        may_leave = topology.last_change is not None and topology.is_transient(node_id)
+        action = request.action
+        if may_leave or type(action) is not AddAction or not self.store.add_to_last(outbox, action.by, expiry):
+            stored = self._store(WaitingChange(self.store.last_number + 1, self._run_id, key, action, now_ms, *expiry))
+            if stored is None:
+                on_outcome(ReplicasUnavailable(1, 0, (), OUTBOX_FULL))
+                return
+            outbox = stored
+        outbox.cached = outbox.start_from(current), evaluated.record
+        result = replace(evaluated.results[0], replicas=(topology.name_of(node_id),))
+        response = _Response(self._services, deadline_s, on_outcome, result, _UNKNOWN)
         if may_leave:  # The membership change does not wait for this change, so its client must.
-            self.store.on_removed[change.number] = response.send
+            self.store.on_removed[self.store.last_number] = response.send
         else:
-            self._services.commits.on_durable(stored.ticket, response.send)
+            self._services.commits.on_durable(outbox.ticket, response.send)
 
-    def _new_change(
-        self, request: ChangeRequest, outbox: KeyOutbox, before: Record | None, now_ms: int
-    ) -> WaitingChange:
-        expires_at_ms = request.ttl_ms and now_ms + request.ttl_ms
-        is_permanent = before is not None and before.value is not None and not before.expires_at_ms
-        if before is not None and before.expires_at_ms:
-            expires_at_ms = before.expires_at_ms
-        elif is_permanent and expires_at_ms and outbox.changes:  # Equal times let the increments add up.
-            expires_at_ms = next(reversed(outbox.changes.values())).expires_at_ms or expires_at_ms
-        number, ends_with_key = self.store.last_number + 1, bool(expires_at_ms) and not is_permanent
-        return WaitingChange(number, self._run_id, request.key, request.action, now_ms, expires_at_ms, ends_with_key)
-
-    def _store(self, change: WaitingChange, *, may_combine: bool) -> KeyOutbox | None:
+    def _store(self, change: WaitingChange) -> KeyOutbox | None:
         """Store a change. If there is no space, first discard the expired changes, at most once a second."""
-        stored = self.store.add(change, may_combine=may_combine)
-        if stored is not None or change.created_ms < self._swept_ms + 1_000:
+        if (stored := self.store.add(change)) is not None or change.created_ms < self._swept_ms + 1_000:
             return stored
         self._swept_ms = change.created_ms
         self.delivery.discard_expired()
-        return self.store.add(change, may_combine=may_combine)
+        return self.store.add(change)
 
     def with_waiting_changes(self, request: ReadRequest, on_outcome: OnOutcome) -> OnOutcome:
         """Return a callback for a weak read of a key in `store.by_key`, which passes on the estimate."""
@@ -138,6 +142,16 @@ class Outbox:
                 found = replace(found, record=replace(record, ballot=version, version=version), is_estimate=True)
         response = _Response(self._services, deadline_s, on_outcome, found, TimedOut(1, 0, ()))
         self._services.commits.on_durable(outbox.ticket, response.send)
+
+
+def _expiry_of(request: ChangeRequest, outbox: KeyOutbox, before: Record | None, now_ms: int) -> tuple[int, bool]:
+    """Return the fields `expires_at_ms` and `ends_with_key` of a new change."""
+    if before is None or before.value is None:
+        return request.ttl_ms and now_ms + request.ttl_ms, bool(request.ttl_ms)
+    if before.expires_at_ms or not request.ttl_ms:
+        return before.expires_at_ms, bool(before.expires_at_ms)
+    last = next(reversed(outbox.changes.values()), None)  # Equal times let the increments add up.
+    return (last.expires_at_ms if last else 0) or now_ms + request.ttl_ms, False
 
 
 def _state_of(record: Record | None) -> tuple[int, bytes | None] | None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.operations import AddAction, AppendAction
@@ -69,29 +70,38 @@ class OutboxStore:
             else:
                 base = _decode_base(metadata[name])
                 self.by_key[base.key] = KeyOutbox(base=base)
-        self.sent_up_to = [0] * services.topology().partitions
+        self.sent_up_to = [self.last_number] * services.topology().partitions
         """For each partition, the last change that may have been sent. Nothing may be added to it any more."""
 
-    def add(self, change: WaitingChange, *, may_combine: bool) -> KeyOutbox | None:
-        """Store a change, and return its key's outbox, or None if there is no space. Increments add up."""
-        outbox = self.by_key.get(change.key)
-        last = next(reversed(outbox.changes.values()), None) if outbox is not None and may_combine else None
-        if last is not None and type(last.action) is AddAction and self._is_open(last):
-            change = last.combined_with(change) or change
-        if change.number > self.last_number and self.size_bytes + _size_of(change) > self.bytes_max:
+    def add(self, change: WaitingChange) -> KeyOutbox | None:
+        """Store a change, and return its key's outbox, or None if there is no space."""
+        if self.size_bytes + _size_of(change) > self.bytes_max:
             return None
         outbox = self._hold(change)
         outbox.ticket = self._commits.set_metadata(_name_of(change), _encode(change))
         return outbox
 
-    def _is_open(self, change: WaitingChange) -> bool:
-        return change.number > self.sent_up_to[self._partition_of(change.key)] and change.number not in self.on_removed
+    def add_to_last(self, outbox: KeyOutbox, by: str, expiry: tuple[int, bool]) -> bool:
+        """Add to the key's last change and return True, if that is an unsent increment with this expiry."""
+        last = next(reversed(outbox.changes.values()), None)
+        if last is None or type(last.action) is not AddAction or (last.expires_at_ms, last.ends_with_key) != expiry:
+            return False
+        partition = self._partition_of(last.key)
+        if not self._is_open(last, partition):
+            return False
+        change = replace(last, action=AddAction(str(int(last.action.by) + int(by))), requests=last.requests + 1)
+        outbox.changes[change.number] = self.by_partition[partition][change.number] = change
+        outbox.ticket = self._commits.set_metadata(_name_of(change), _encode(change))
+        self.requests += 1
+        return True
+
+    def _is_open(self, change: WaitingChange, partition: int) -> bool:
+        return change.number > self.sent_up_to[partition] and change.number not in self.on_removed
 
     def _hold(self, change: WaitingChange) -> KeyOutbox:
         outbox = self.by_key.get(change.key) or self.by_key.setdefault(change.key, KeyOutbox())
-        replaced = outbox.changes.get(change.number)
-        self.size_bytes += 0 if replaced else _size_of(change)
-        self.requests += change.requests - (replaced.requests if replaced else 0)
+        self.size_bytes += _size_of(change)
+        self.requests += change.requests
         outbox.changes[change.number] = self.by_partition[self._partition_of(change.key)][change.number] = change
         self.last_number = max(self.last_number, change.number)
         self.has_work.set()

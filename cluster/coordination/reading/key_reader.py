@@ -22,7 +22,8 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
-from kvstore.cluster.model.intents import BUSY, intent_of, txn_record_of
+from kvstore.cluster.model.intents import BUSY, intent_of, txn_record_of, visible_record
+from kvstore.cluster.model.outbox import unexpired
 from kvstore.cluster.model.requests import (
     NodeOverloaded,
     ReadOk,
@@ -176,15 +177,19 @@ class KeyReader:
         if record is None or not (record.expires_at_ms or record.content_type == INTENT_TYPE):
             on_outcome(ReadOk(record, len(replicas), replicas))
             return
-        if (intent := intent_of(record)) is None or intent.after is None or request.ignores_intent:
+        if request.ignores_intent:
+            record = unexpired(visible_record(record), self.context.ballots.now_ms())
+            on_outcome(ReadOk(record, len(replicas), replicas))
+            return
+        if (intent := intent_of(record)) is None or intent.after is None:
             on_outcome(ReadOk(self.visible_record(request.key, record), len(replicas), replicas))
             return
 
         def on_transaction_record(found: ReadOutcome) -> None:
             outcome = txn_record_of(found.record).outcome if isinstance(found, ReadOk) else None
             committed = NONE if outcome is None else outcome.version_of(intent.attempt, request.key)
-            visible_record = self.visible_record(request.key, record, is_committed=committed == intent.version)
-            on_outcome(ReadOk(visible_record, len(replicas), replicas))
+            visible = self.visible_record(request.key, record, is_committed=committed == intent.version)
+            on_outcome(ReadOk(visible, len(replicas), replicas))
 
         timeout_s = min(OUTCOME_LOOKUP_S, remaining_s / 2)
         lookup = ReadRequest(intent.attempt.record_key, Level.STRONG, self._topology().majority, timeout_s)

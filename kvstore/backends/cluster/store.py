@@ -202,7 +202,7 @@ class HttpStore:
                 "Unsupported consistency level: the node runs an older release, which increments and appends only at "
                 "the strong level. Nothing was written. Upgrade the nodes, or use the strong level."
             )
-            raise Unsupported(detail, status=error.status, feature="consistency") from error
+            raise Unsupported(detail, status=error.status, feature="consistency", outcome="not-applied") from error
 
     async def _send_write(
         self, operation: values.TxnStep, options: CallOptions, decoder: ResponseDecoder[Result]
