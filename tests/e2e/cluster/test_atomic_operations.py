@@ -42,7 +42,7 @@ def test_incr_accepts_any_integer_and_enforces_min_and_max(send: Send) -> None:
     for value, status in ((b"41\r\n", 200), (b"4.5", 409), (b"", 409), (b"1_0", 409)):
         send("PUT kv/n", value)
         assert send("POST incr/n?w=all").status == status
-    for query in ("by=1.5", "by=", "min=2&max=1", "consistency=weak"):
+    for query in ("by=1.5", "by=", "min=2&max=1", "consistency=weak&max=5"):
         assert send(f"POST incr/n?{query}").status == 400
 
 
