@@ -44,6 +44,7 @@ from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
+from kvstore.cluster.rebalancing.first_balance import FirstBalance
 from kvstore.cluster.rebalancing.rebalancer import Rebalancer
 from kvstore.cluster.rebalancing.throttle import BYTES_PER_S, Throttle
 from kvstore.cluster.rebalancing.topology_register import TopologyRegister
@@ -338,6 +339,7 @@ class NodeComponents(ABC):
             self.watches.needs_previous_epoch,
         )
         self.admin = MembershipAdmin(self.services, self.topology_register, self.rebalancer, self.adopt_topology)
+        self.first_balance = FirstBalance(self.services, self.admin)
 
     # -- callbacks through which a component reaches components that are built after it ------------------------------
 

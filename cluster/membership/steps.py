@@ -72,7 +72,7 @@ class SetReplicas(_Step, frozen=True, tag="replicas"):
 
 
 class Balance(_Step, frozen=True):
-    """A membership step that moves partitions from the members that hold the most to those that hold the fewest."""
+    """A membership step that evens out the replicas and the primaries, and arranges the replicas in few groups."""
 
     def __str__(self) -> str:
         return "balance"

@@ -6,7 +6,7 @@ Replicas are spread over zones: a zone gets a second replica only when every zon
 
 Rendezvous hashing needs no agreement between nodes, but it is only as even as a random assignment. A membership change
 needs agreement anyway, so it starts from the current placement and counts replicas: those that have to move go from the
-most loaded nodes to the least loaded ones.
+most loaded nodes to the least loaded ones. Balancing also arranges the replicas in groups (replica_groups.py).
 """
 
 from __future__ import annotations
@@ -17,14 +17,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import islice
 
+from kvstore.cluster.model.replica_groups import ONE_REPLICA, grouped_sets
+
 _CHOICES_MAX = 4
 """When a replica is placed, the number of equally good candidates from which a hash picks one. Four are enough to
 spread replicas well, and the limit keeps the cost constant in a cluster of a thousand nodes.
-"""
-
-_ONE_REPLICA = 1 << 32
-"""The fixed-point number that stands for one replica when a node's fair share of replicas is computed. Integers are
-used so that every machine rounds the same way.
 """
 
 
@@ -59,24 +56,37 @@ def rebalance_replica_sets(
 ) -> list[tuple[str, ...]]:
     """Return the replica set of each partition after a membership change, moving as few replicas as possible.
 
-    A set that keeps its nodes keeps its order. In a set that changes, the first position (the primary) goes to the node
-    that is first in the fewest sets.
+    Without `balance`, a set that keeps its nodes keeps its order. In the other sets, the first position (the primary)
+    goes to the node that is first in the fewest sets.
 
     Args:
         sets: The current replica set of each partition, in order of preference.
         zones: The zone of every member after the change, by node name.
         replicas: The replication factor.
-        joining: The new members. They get their fair share of replicas, with the total rounded down.
-        balance: True to give every member its fair share, not only the new ones.
+        joining: The new members. They get their fair share of replicas, with the total rounded down. If they are
+            enough for a replica set, they form groups, unless that would move replicas to other members.
+        balance: True to give every member its fair share, and to arrange all replicas in groups.
     """
     if not zones:
         return [() for _ in sets]
-    layout = _Layout(sets, _ZoneLimits(zones, replicas), frozenset(joining) & frozenset(zones))
+    limits = _ZoneLimits(zones, replicas)
+    new = frozenset(joining) & frozenset(zones)
+    layout = _Layout(sets, limits, new)
     layout.repair_sets()
     layout.fill_joining_nodes()
     if balance:
         layout.balance()
-    return _order_by_preference(sets, layout.sets)
+    after = layout.sets
+    if balance or len(new) >= limits.n:
+        grouped = grouped_sets(sets, zones, limits.shares(len(sets)))
+        is_allowed = balance or all(new.union(old).issuperset(names) for old, names in zip(sets, grouped, strict=True))
+        if is_allowed and _count_distinct(grouped) < _count_distinct(after):
+            after = grouped
+    return _order_by_preference(sets, after, in_all_sets=balance)
+
+
+def _count_distinct(sets: Iterable[Iterable[str]]) -> int:
+    return len(set(map(frozenset, sets)))
 
 
 class _ZoneLimits:
@@ -121,11 +131,11 @@ class _ZoneLimits:
         return kept
 
     def shares(self, partitions: int) -> dict[str, int]:
-        """Return each node's fair share of replicas, in units where _ONE_REPLICA is one replica.
+        """Return each node's fair share of replicas, in units where ONE_REPLICA is one replica.
 
         The shares are equal as far as the zone limits allow.
         """
-        all_partitions = partitions * _ONE_REPLICA
+        all_partitions = partitions * ONE_REPLICA
 
         def zone_share(zone: str, per_node: int) -> int:
             return min(
@@ -153,7 +163,7 @@ class _Layout:
         for partition, name in sorted(replicas, key=lambda replica: _score(*replica)):
             self._held[name][partition] = None
         shares = limits.shares(len(sets))
-        self._excess = {name: len(held) * _ONE_REPLICA - shares[name] for name, held in self._held.items()}
+        self._excess = {name: len(held) * ONE_REPLICA - shares[name] for name, held in self._held.items()}
         self._emptiest_first = sorted(sorted(limits.zones), key=self._excess.__getitem__)
 
     def repair_sets(self) -> None:
@@ -169,7 +179,7 @@ class _Layout:
 
     def fill_joining_nodes(self) -> None:
         """Move replicas to the joining nodes until they have their fair share."""
-        owed = -sum(self._excess[name] for name in self._joining) // _ONE_REPLICA
+        owed = -sum(self._excess[name] for name in self._joining) // ONE_REPLICA
         receivers = set(self._joining)
         while owed > 0 and receivers:
             donor = self._move_one_replica(receivers)
@@ -188,11 +198,11 @@ class _Layout:
         current = self.sets[partition]
 
         def fullness(name: str) -> tuple[int, bytes]:
-            return self._excess[name] - _ONE_REPLICA * (name in current), _score(partition, name)
+            return self._excess[name] - ONE_REPLICA * (name in current), _score(partition, name)
 
         def priority(name: str) -> tuple[bool, int, bytes]:
             excess, score = fullness(name)
-            return not (name in self._joining and excess <= -_ONE_REPLICA), excess, score
+            return not (name in self._joining and excess <= -ONE_REPLICA), excess, score
 
         kept = self._limits.allowed_subset(sorted(names, key=fullness))
         while len(kept) < self._limits.n:
@@ -208,7 +218,7 @@ class _Layout:
         """
         receiver = next(filter(receivers.__contains__, self._emptiest_first))
         for donor in reversed(self._emptiest_first):
-            if self._excess[donor] - self._excess[receiver] <= _ONE_REPLICA:
+            if self._excess[donor] - self._excess[receiver] <= ONE_REPLICA:
                 break
             if choices := list(islice(self._movable_partitions(donor, receiver), _CHOICES_MAX)):
                 partition = max(choices, key=lambda partition: _score(partition, receiver))
@@ -240,24 +250,26 @@ class _Layout:
             del order[order.index(name, bisect_left(order, excess[name], key=excess.__getitem__))]
             if name in names:
                 self._held[name][partition] = None
-                excess[name] += _ONE_REPLICA
+                excess[name] += ONE_REPLICA
             else:
                 del self._held[name][partition]
-                excess[name] -= _ONE_REPLICA
+                excess[name] -= ONE_REPLICA
             insort(order, name, key=excess.__getitem__)
         self.sets[partition] = names
 
 
-def _order_by_preference(before: Sequence[Sequence[str]], after: Sequence[Sequence[str]]) -> list[tuple[str, ...]]:
+def _order_by_preference(
+    before: Sequence[Sequence[str]], after: Sequence[Sequence[str]], *, in_all_sets: bool
+) -> list[tuple[str, ...]]:
     """Order each partition's replicas after a rebalancing: remaining nodes keep their order, and new nodes go last.
 
-    The first replica is the primary. In partitions whose replicas changed, that role is then spread evenly over the
-    nodes.
+    The first replica is the primary. In the partitions whose replicas changed, or in all of them, that role is then
+    spread evenly over the nodes.
     """
     sets = [
         [name for name in dict.fromkeys([*old, *new]) if name in new] for old, new in zip(before, after, strict=True)
     ]
-    changed = [new for old, new in zip(before, sets, strict=True) if new != list(old)]
+    changed = [new for old, new in zip(before, sets, strict=True) if in_all_sets or new != list(old)]
     primary_counts = Counter(names[0] for names in sets)
     has_moved = True
     while has_moved:

@@ -15,7 +15,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership import epochs
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.steps import Join, MembershipStep, Replace, add_step
+from kvstore.cluster.membership.steps import Balance, Join, MembershipStep, Replace, add_step
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartition, MeasurePartitionReply
@@ -46,6 +46,7 @@ The other nodes need up to a second to connect to a member that has just started
 """
 MEASURE_TIMEOUT_S = 3.0
 """The maximum time spent on measuring partition sizes when the plan of a membership change is computed."""
+NEW_CLUSTER_KEYS_MAX = 1_000
 SAMPLE_KEYS = 10_000
 """Partition sizes are sampled until over this many keys were counted in at least SAMPLE_PARTITIONS_MIN partitions."""
 SAMPLE_PARTITIONS_MIN = 8
@@ -143,6 +144,15 @@ class MembershipAdmin:
             "Plan out of date: the staged steps or the cluster changed after the plan was made, so it was not "
             "committed. Review the current plan with `kvstore cluster plan`"
         )
+
+    async def balance_if_new(self) -> None:
+        """Balance the cluster, unless it has changed, has staged steps, or holds more than a few keys."""
+        plan, first = await self._plan(topology := self._services.topology(), (Balance(),))
+        if first is not None and not topology.is_changed and plan.keys <= NEW_CLUSTER_KEYS_MAX:
+            with suppress(EpochEnded):
+                await self._register.update(
+                    topology, lambda value: RegisterValue(following=first) if value == RegisterValue() else value
+                )
 
     async def _update_register(
         self, function: Callable[[RegisterValue], RegisterValue] = lambda value: value

@@ -227,6 +227,8 @@ class ClusterView:
         missing = [member.name for member in members if self._state(member.node_id) == "down"]
         if missing and self._clock.monotonic_s() < self._peer_wait_deadline_s:
             reasons.append(f"this node has just started and is still connecting to {', '.join(missing)}")
+        if not missing and self._cluster.first_balance.is_pending:
+            reasons.append("the new cluster is arranging its replicas in groups")
         if not self._cluster.is_majority_visible():
             reasons.append("quorum unavailable: this node cannot reach a majority of the replicas of any partition")
         return reasons

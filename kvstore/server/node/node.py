@@ -228,6 +228,8 @@ class Node:
             await poll_until(lambda: state.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
         if not state.is_joining:
             await self._cluster.start()
+            if self._state.is_founding:
+                self._cluster.first_balance.start()
         self._view.mark_started()
         if state.is_member and not state.is_founding:
             await poll_until(lambda: not self._view.not_ready_reasons(), READY_WAIT_S, READY_POLL_S)

@@ -165,7 +165,8 @@ class RoutingTable:
             names = tuple(self._names[node_id] for node_id in placement[partition] if node_id in self._names)
         else:
             names = replica_set(partition, self._zones, self._overview.n)
-        if names and not to_primary:
+        if names and not to_primary:  # Partitions with the same replicas go to the same one, and so share requests.
+            names = tuple(sorted(names))
             start = self._replica_offset % len(names)
             names = names[start:] + names[:start]
         return names

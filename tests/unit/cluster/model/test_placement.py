@@ -45,7 +45,7 @@ def test_rebalanced_sets_are_complete_spread_over_zones_and_deterministic(sets, 
     for old, new in zip(sets, after, strict=True):
         assert len(new) == len(set(new))
         assert zone_counts(replica_set(0, zones, replicas), zones) == zone_counts(new, zones)
-        assert set(old) != set(new) or tuple(old) == new
+        assert balance or set(old) != set(new) or tuple(old) == new
     assert after == rebalance_replica_sets(
         sets, dict(reversed(zones.items())), replicas, joining=joining, balance=balance
     )
@@ -103,6 +103,29 @@ def test_replicas_and_primaries_stay_even_as_a_cluster_grows_and_shrinks(counts)
         primaries = Counter(names[0] for names in sets)
         assert max(held.values()) < held.total() / count + 1
         assert max(primaries.values()) < 64 / count + 2
+
+
+@pytest.mark.parametrize(
+    ("count", "zones", "groups"), [(6, 1, 2), (12, 1, 4), (12, 3, 4), (30, 3, 10), (13, 3, 8), (7, 1, 7)]
+)
+def test_balance_arranges_few_groups_with_even_primaries(count, zones, groups):
+    members = nodes(count, zones)
+    sets = rebalance_replica_sets(initial_sets(members, partitions=64), members, 3, balance=True)
+
+    assert len(set(map(frozenset, sets))) <= groups
+    assert max(Counter(names[0] for names in sets).values()) < 64 / count + 1.5
+
+
+@pytest.mark.parametrize("zones", [1, 3])
+def test_whole_groups_join_without_moving_data_between_the_other_nodes(zones):
+    sets = initial_sets(nodes(3, zones), partitions=64)
+    for count in (12, 15):
+        members = nodes(count, zones)
+        joining = members.keys() - chain(*sets)
+        before, sets = sets, rebalance_replica_sets(sets, members, 3, joining=joining)
+
+        assert len(set(map(frozenset, sets))) == count // 3
+        assert replicas_gained(before, sets).keys() == joining
 
 
 FIVE_NODES = ("n1", "n2", "n3", "n4", "n5")
