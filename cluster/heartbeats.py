@@ -9,14 +9,14 @@ its weak writes that no majority has yet (coordination/writing/minority_writes.p
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
 from kvstore.cluster.link.transport import broadcast
-from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
+from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, half_rate_peers
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.links import LinkReports
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
@@ -25,6 +25,7 @@ from kvstore.cluster.protocol.messages.replication import PeerResult, Respond
 from kvstore.cluster.protocol.prepared import BallotExpiry
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.recovery.state_loss import StateLossDetector
+from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 
 STARTUP_HEARTBEATS = 100
@@ -78,22 +79,23 @@ class Heartbeats:
         while True:
             before_each()
             self._check_own_writes()
-            self.send_to_all()
+            is_starting = self._services.health.flags & HealthFlag.UNVERIFIED and rounds < STARTUP_HEARTBEATS
+            self.send_to_all(half_rate_peers(self._services.topology(), self._services.node_id) if rounds % 2 else ())
             self._clock_monitor.check()
             rounds += 1
-            is_starting = self._services.health.flags & HealthFlag.UNVERIFIED and rounds < STARTUP_HEARTBEATS
-            await asyncio.sleep(STARTUP_INTERVAL_S if is_starting else HEARTBEAT_INTERVAL_S)
+            await sleep_to_tick(self._clock, STARTUP_INTERVAL_S if is_starting else HEARTBEAT_INTERVAL_S)
 
     def _check_own_writes(self) -> None:
         wait_ms = self._minority_writes.longest_wait_ms()
         self._ballot_expiry.note_report(self._services.node_id, self._clock.monotonic_s(), wait_ms)
         self._minority_writes.store_overdue()
 
-    def send_to_all(self) -> None:
+    def send_to_all(self, skipped: Container[int] = ()) -> None:
         heartbeat = self._new_heartbeat()
         on_reply = partial(self._on_reply, self._clock.monotonic_s(), self._state_loss.boot_id)
         for node_id in self._peers:
-            self._transport.send(node_id, heartbeat, on_reply)
+            if node_id not in skipped:
+                self._transport.send(node_id, heartbeat, on_reply)
 
     def announce_shutdown(self) -> None:
         """Tell the other members, now and in every later heartbeat, that this node is shutting down."""

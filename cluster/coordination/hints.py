@@ -34,6 +34,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.writes.weak_write import is_acknowledged
+from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely, poll_until, set_result_once
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import HintPage, StorageError
@@ -256,7 +257,7 @@ class HintedHandoff:
                 if waiting and node_id not in self._replaying and self._is_available(node_id):
                     self._replaying.add(node_id)
                     self._tasks.spawn(self._replay(node_id), "replay hints")
-            await asyncio.sleep(POLL_S if self._entries else INTERVAL_S)
+            await sleep_to_tick(self._context.clock, POLL_S if self._entries else INTERVAL_S)
 
     def _is_available(self, node_id: int) -> bool:
         return node_id == MERGED or self._context.peer_health.is_writable(node_id)

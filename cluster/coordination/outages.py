@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, QUIET_AFTER_INTERVALS
+from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.storage.ballot import BALLOT_MAX, ballot_of
 
 POLL_S = 0.1
@@ -50,7 +50,7 @@ class PeerOutages:
             for node_id in self._services.topology().by_node_id:
                 if node_id != self._services.node_id:
                     self._check(node_id)
-            await asyncio.sleep(POLL_S)
+            await sleep_to_tick(self._services.context.clock, POLL_S)
 
     def _check(self, node_id: int) -> None:
         transport = self._services.context.transport

@@ -22,7 +22,7 @@ from random import Random
 import structlog
 
 from kvstore.cluster.link.frames import decode_reply, encode
-from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, STALLED_AFTER_S, OnReply
+from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, OnReply
 from kvstore.cluster.link.transport import DirectTransport
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import NodeHealth, PeerHealth
@@ -31,21 +31,30 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayFailed
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
-from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.clock import Clock, sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
 
 CHECK_INTERVAL_S = HEARTBEAT_INTERVAL_S / 2
+BROKEN_AFTER_S = 1.0
+"""The direct link is closed if it is still silent when a request that was relayed this much later has had its reply."""
 PROBES_MAX = 3
 """The most members through which one check probes a quiet peer."""
 log = structlog.get_logger()
+
+
+@dataclass(eq=False, slots=True)
+class _Token:
+    sent_s: float
 
 
 @dataclass
 class _Route:
     via: int
     found_s: float
-    waiting: dict[object, OnReply] = field(default_factory=dict)
+    waiting: dict[_Token, OnReply] = field(default_factory=dict)
     """The callbacks of the requests that have not had their last reply."""
+    proven_s: float = 0.0
+    """When the latest request that has had a reply was sent."""
     is_direct_link_closed: bool = False
 
 
@@ -84,7 +93,7 @@ class RelayingTransport:
         if not self._routes or (route := self._route_in_use(node_id)) is None:
             self.direct.send(node_id, request, on_reply)
             return
-        token = object()
+        token = _Token(self._clock.monotonic_s())
         route.waiting[token] = on_reply
         self._relay(route.via, node_id, encode(request), partial(self._on_relayed, node_id, route, token))
 
@@ -95,11 +104,12 @@ class RelayingTransport:
         topology = self._topology()
         self.direct.send(via, Relay(self._own_id, target, topology.epoch, topology.fingerprint, request), on_reply)
 
-    def _on_relayed(self, target: int, route: _Route, token: object, _: int, result: PeerResult) -> None:
+    def _on_relayed(self, target: int, route: _Route, token: _Token, _: int, result: PeerResult) -> None:
         is_last = type(result) is not RelayedReply or not result.has_more
         if (on_reply := route.waiting.pop(token, None) if is_last else route.waiting.get(token)) is None:
             return
         if type(result) is RelayedReply:
+            route.proven_s = max(route.proven_s, token.sent_s)
             self._on_replies(target, result.boot, result.commit_sequence)
             on_reply(target, decode_reply(result.reply))
         elif isinstance(result, NoReply | RelayFailed):
@@ -120,7 +130,7 @@ class RelayingTransport:
     async def run(self) -> None:
         """Keep the routes and this node's report of its links up to date, until cancelled."""
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await sleep_to_tick(self._clock, CHECK_INTERVAL_S)
             self._check()
 
     def _check(self) -> None:
@@ -133,7 +143,7 @@ class RelayingTransport:
                 del self._routes[target]
             elif not self._may_relay(route.via, target):
                 self._abandon(target, route)
-            elif now_s - route.found_s >= STALLED_AFTER_S - 2 * HEARTBEAT_INTERVAL_S:
+            elif route.proven_s - route.found_s >= BROKEN_AFTER_S:
                 self._close_direct_link(target, route)
         for target in quiet:
             if target not in self._routes:

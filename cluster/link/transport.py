@@ -16,10 +16,11 @@ from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_ide
 from kvstore.cluster.link.incoming import OnDecision, PeerListener
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import NOT_SENT, OnReply, PeerDialler
-from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
+from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector, half_rate_peers
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import AcceptMany, NoReply, PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
+from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 
 CACHED_ACCEPTS_BYTES_MAX = 128 * 1024
@@ -136,6 +137,7 @@ class PeerTransport:
         A node that is not a member of that topology dials no peers. A member whose address has changed keeps its
         current connection until it restarts at the new address.
         """
+        self.detector.half_rate_peers = half_rate_peers(topology, self.node_id)
         peers = topology.by_node_id if self.node_id in topology.by_node_id else {}
         for node_id, dialler in list(self._diallers.items()):
             dialler.flush()
@@ -154,13 +156,10 @@ class PeerTransport:
             self._dial_tasks[node_id] = self._tasks.spawn(dialler.run(), f"dial {dialler.peer.name}")
 
     async def _refresh_liveness_forever(self) -> None:
-        pause_s = HEARTBEAT_INTERVAL_S / 2
         while True:
             self.refresh_liveness()
-            start_s = self._clock.monotonic_s()
-            await asyncio.sleep(pause_s)
-            now_s = self._clock.monotonic_s()
-            self.detector.discount_stall(now_s - start_s - pause_s, now_s)
+            late_s = await sleep_to_tick(self._clock, HEARTBEAT_INTERVAL_S / 2)
+            self.detector.discount_stall(late_s, self._clock.monotonic_s())
 
     async def stop(self) -> None:
         """Stop listening on the peer port. Outgoing connections close when the node's tasks are cancelled."""

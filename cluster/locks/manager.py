@@ -58,6 +58,7 @@ from kvstore.cluster.protocol.messages.locks import (
     WaiterEntry,
 )
 from kvstore.cluster.protocol.messages.replication import EarlyReply, NoReply, PeerResult, Respond
+from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.keyspace import partition_of
 
@@ -309,7 +310,7 @@ class LockManager:
         The leases of locks that nobody waits for expire too. This method runs until it is cancelled.
         """
         while True:
-            await asyncio.sleep(LEASE_CHECK_S)
+            await sleep_to_tick(self._context.clock, LEASE_CHECK_S)
             self._expire_leases()
             self._forget_lost_partitions()
 

@@ -9,11 +9,15 @@ from __future__ import annotations
 
 from math import inf
 
+from kvstore.cluster.membership.topology import Topology
+
 HEARTBEAT_INTERVAL_S = 0.2
 """The time between two heartbeats to each peer.
 
 The failure detector also uses it as the initial and the smallest value of a peer's mean time between messages.
 """
+SMALL_CLUSTER_MAX = 12
+"""In a larger cluster, peers that share no partition exchange only every second heartbeat."""
 SUSPECT_AFTER_INTERVALS = 3.0
 """A peer is suspected to be down after a silence of this many times its mean time between messages.
 
@@ -28,16 +32,28 @@ _WEIGHT = 0.1
 """The weight of the newest sample in the moving average of the time between a peer's messages."""
 
 
+def half_rate_peers(topology: Topology, own_id: int) -> frozenset[int]:
+    """Return the peers to which this node sends only every second heartbeat."""
+    if len(topology.members) <= SMALL_CLUSTER_MAX:
+        return frozenset()
+    sharing = (node_ids for node_ids in topology.replica_ids if own_id in node_ids)
+    return frozenset(topology.by_node_id).difference((own_id,), *sharing)
+
+
 class FailureDetector:
     """Tracks when each peer was last heard from, and decides from that whether the peer appears to be alive."""
 
     def __init__(self) -> None:
         self._heard_s: dict[int, float] = {}
         self._mean_s: dict[int, float] = {}
+        self.half_rate_peers: frozenset[int] = frozenset()
+        """The peers that may be silent for one more heartbeat interval."""
 
     def record_activity(self, node_id: int, now_s: float) -> None:
         """Record that data arrived from a peer at this monotonic time."""
         last = self._heard_s.get(node_id)
+        if last is not None and node_id in self.half_rate_peers:
+            last += HEARTBEAT_INTERVAL_S
         if last is not None:
             mean = self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)
             mean += _WEIGHT * (now_s - last - mean)
@@ -66,4 +82,5 @@ class FailureDetector:
         return self._silent_intervals(node_id, now_s) >= QUIET_AFTER_INTERVALS
 
     def _silent_intervals(self, node_id: int, now_s: float) -> float:
-        return (now_s - self._heard_s.get(node_id, -inf)) / self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)
+        silence_s = now_s - self._heard_s.get(node_id, -inf) - HEARTBEAT_INTERVAL_S * (node_id in self.half_rate_peers)
+        return silence_s / self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)

@@ -165,6 +165,8 @@ class PeerHealth:
 
     def note_flags(self, node_id: int, flags: int) -> None:
         """Record the health flags from a peer's heartbeat."""
+        if self.flags.get(node_id) == flags:
+            return
         reported = HealthFlag(flags)
         self.flags[node_id] = reported
         (self._unreadable.add if reported & READ_BLOCKING_FLAGS else self._unreadable.discard)(node_id)

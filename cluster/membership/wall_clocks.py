@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum
+from operator import attrgetter
 from typing import NamedTuple
 
 from kvstore.cluster.model.consistency import majority
@@ -72,19 +73,21 @@ class WallClocks:
         self.allowed_offset_ms = allowed_offset_ms
         self._samples: dict[int, deque[ClockSample]] = {}
 
-    def record_sample(self, node_id: int, wall_ms: int, sent_s: float, received_s: float) -> None:
+    def record_sample(self, node_id: int, wall_ms: int, sent_s: float, received_s: float) -> bool:
         """Record the wall clock time from a peer's reply. `sent_s` and `received_s` are on this node's monotonic clock.
 
         A sample is ignored if its round trip was so slow that the measurement error exceeds half the allowed clock
-        offset.
+        offset. Return True if the sample is the first one since the peer's clock was unknown or has stepped.
         """
         sample = ClockSample(wall_ms - (sent_s + received_s) * 500, (received_s - sent_s) * 500)
         if sample.error_ms > self.allowed_offset_ms / 2:
-            return
+            return False
         samples = self._samples.setdefault(node_id, deque(maxlen=SAMPLES_MAX))
-        if any(abs(sample.base_ms - old.base_ms) > sample.error_ms + old.error_ms + ROUNDING_MS for old in samples):
+        base_ms, margin_ms = sample.base_ms, sample.error_ms + ROUNDING_MS
+        if [old for old in samples if abs(base_ms - old.base_ms) > margin_ms + old.error_ms]:
             samples.clear()  # The peer's clock has stepped since the older samples.
         samples.append(sample)
+        return len(samples) == 1
 
     def offset_ms(self, node_id: int, own_base_ms: float) -> float | None:
         """Return how far the peer's wall clock is ahead of this node's, or None if there is no sample.
@@ -94,7 +97,7 @@ class WallClocks:
         samples = self._samples.get(node_id)
         if not samples:
             return None
-        return min(samples, key=lambda sample: sample.error_ms).base_ms - own_base_ms
+        return min(samples, key=attrgetter("error_ms")).base_ms - own_base_ms
 
     def assess(self, own_base_ms: float, peers: Iterable[int]) -> ClockAssessment:
         """Decide whether this node's wall clock is right, and which peers' clocks differ from it or are wrong.
@@ -111,6 +114,8 @@ class WallClocks:
             if offset_ms is not None:
                 peers_ms[node_id] = offset_ms
                 clocks_ms.append(offset_ms)
+        if max(clocks_ms) - min(clocks_ms) <= self.allowed_offset_ms:
+            return ClockAssessment(self._status(0.0, clocks_ms, members), {}, {})
         return ClockAssessment(
             self._status(0.0, clocks_ms, members),
             {node_id: ms for node_id, ms in peers_ms.items() if abs(ms) > self.allowed_offset_ms},

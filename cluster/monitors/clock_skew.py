@@ -52,10 +52,11 @@ class ClockSkewMonitor:
 
     def record_sample(self, node_id: int, wall_ms: int, sent_s: float) -> None:
         """Record the wall clock time from a peer's reply to the heartbeat sent at the monotonic time `sent_s`."""
-        self._clocks.record_sample(node_id, wall_ms, sent_s, self._clock.monotonic_s())
+        is_new = self._clocks.record_sample(node_id, wall_ms, sent_s, self._clock.monotonic_s())
         if sent_s >= self._stepped_s:
             self._heard_since_step.add(node_id)
-        self._assess()
+        if is_new or self._assessment.status is not ClockStatus.RIGHT:  # Otherwise the next check() is soon enough.
+            self._assess()
 
     def check(self) -> None:
         """Check whether this node's wall clock has jumped or differs from its peers' clocks. Call this with every
@@ -69,9 +70,9 @@ class ClockSkewMonitor:
         """Return True if this node's own wall clock is wrong."""
         return self._assessment.status is ClockStatus.WRONG
 
-    def peer_flags(self, node_id: int) -> HealthFlag:
+    def peer_flags(self, node_id: int) -> int:
         """Return BAD_CLOCK if this node has found the peer's clock to be wrong, whatever the peer itself reports."""
-        return HealthFlag.BAD_CLOCK if node_id in self._rejected else HealthFlag(0)
+        return HealthFlag.BAD_CLOCK if node_id in self._rejected else 0
 
     def rejection_reason(self, node_id: int) -> str | None:
         """Return why the peer's writes are rejected, or None unless its wall clock is known to be wrong."""

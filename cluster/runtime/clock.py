@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import Protocol
 
@@ -23,3 +24,15 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     monotonic_s = staticmethod(monotonic)
+
+
+async def sleep_to_tick(clock: Clock, interval_s: float) -> float:
+    """Sleep until the monotonic time is the next multiple of `interval_s`, and return how late it ended.
+
+    Waking up costs an idle process more than its periodic checks do, so they all run at the same moments.
+    """
+    now_s = clock.monotonic_s()
+    remaining_s = -now_s % interval_s
+    remaining_s += interval_s if remaining_s < interval_s / 10 else 0.0
+    await asyncio.sleep(remaining_s)
+    return max(clock.monotonic_s() - now_s - remaining_s, 0.0)

@@ -10,10 +10,10 @@ from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.options import Decorated, option
 from kvstore.tools.local.cluster import HOST, PEER_PORT_OFFSET, Layout, is_free
 
-NODES_MAX = 16
-"""The most nodes in a local cluster. More nodes on a single machine would demonstrate nothing new."""
-BASE_PORT_MAX = 65_535 - PEER_PORT_OFFSET - NODES_MAX
-"""The highest base port at which all HTTP and peer ports of the largest local cluster are valid."""
+NODES_MAX = 32
+"""The most nodes in a local cluster."""
+BASE_PORT_MAX = 65_535 - PEER_PORT_OFFSET - 16
+"""The highest base port, at which all HTTP and peer ports of 16 nodes are valid."""
 
 
 def base_port_option(default_help: str) -> Callable[[Decorated], Decorated]:

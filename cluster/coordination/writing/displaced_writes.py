@@ -24,6 +24,7 @@ from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.keyspace import partition_of
@@ -166,7 +167,7 @@ class DisplacedWrites:
         writable: set[int] = set()
         due_s = now_s()
         while True:
-            await asyncio.sleep(POLL_S if self._records else INTERVAL_S)
+            await sleep_to_tick(self._context.clock, POLL_S if self._records else INTERVAL_S)
             before, writable = writable, set(filter(self._context.peer_health.is_writable, self._topology().by_node_id))
             has_node_returned = not writable <= before
             if has_node_returned or now_s() >= due_s:

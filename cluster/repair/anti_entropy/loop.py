@@ -26,6 +26,7 @@ from kvstore.cluster.repair.anti_entropy.comparison import (
 from kvstore.cluster.repair.anti_entropy.peer_session import CompareRequest, PeerSession
 from kvstore.cluster.repair.anti_entropy.reconciler import REPAIR_DELAY_S, Reconciler
 from kvstore.cluster.repair.anti_entropy.stats import AntiEntropyStats, ComparisonCounters
+from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
 
 INTERVAL_S = 5.0
@@ -185,7 +186,7 @@ class AntiEntropy:
         is_quiet = services.context.transport.is_quiet
         missed_polls: Counter[int] = Counter()
         while True:
-            await asyncio.sleep(POLL_S)
+            await sleep_to_tick(services.context.clock, POLL_S)
             for node_id in services.topology().by_node_id:
                 if node_id == services.node_id:
                     continue
