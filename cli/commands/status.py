@@ -17,6 +17,8 @@ from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
 from kvstore.cli.common.terminal.output import note, show_rows
+from kvstore.cluster.membership.machines import shared_machine_warnings
+from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 from kvstore.errors import KvstoreError
 
@@ -38,7 +40,7 @@ def status_command(options: CliOptions) -> None:
 
     Each member is queried directly. Warnings go to stderr. They report unreachable nodes, broken links, nodes that are
     waiting to join, a membership change in progress, mixed versions, nodes that do not require a token while others do,
-    and tombstones that cannot be purged.
+    replicas that share a machine, and tombstones that cannot be purged.
     """
     discovered, change = with_nodes(options, _fetch_status)
     statuses = discovered.statuses
@@ -110,6 +112,21 @@ def _warnings(discovered: DiscoveredNodes, newest: ClusterOverview, members: Map
             yield f"{status.overview.node} ({status.address}) is not a member; ready: {status.readiness}"
     yield from mixed_version_warnings(newest.members)
     yield from _mixed_auth_warnings(discovered)
+    yield from _machine_warnings(newest)
+
+
+def _machine_warnings(overview: ClusterOverview) -> list[str]:
+    members = overview.raw["members"]
+    if not (placement := overview.raw.get("placement")):  # The cluster still has the placement of its founding.
+        zones = {member["name"]: member.get("zone", "") for member in members}
+        node_ids = {member.name: member.node_id for member in overview.members}
+        sets = (
+            replica_set(number, zones, overview.replica_count) for number in range(overview.raw.get("partitions", 0))
+        )
+        placement = [[node_ids[name] for name in names] for names in sets]
+    return shared_machine_warnings(
+        {member["slot"]: member["peer"] for member in members if "peer" in member}, placement
+    )
 
 
 def purge_warnings(statuses: Sequence[NodeStatus]) -> list[str]:

@@ -8,6 +8,7 @@ from hashlib import sha256
 from itertools import zip_longest
 
 from kvstore.cluster.membership.epochs import surviving_replicas
+from kvstore.cluster.membership.machines import shared_machine_warnings
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.keys import TOKENS_KEY
@@ -154,6 +155,7 @@ def _replication_warnings(before: Topology, change: MembershipChange) -> Iterato
         yield f"Requests that ask for more than r={n} or w={n} will be rejected"
     if n < 3:
         yield f"With {replicas} per key, strong requests fail while {'that' if n == 1 else 'either'} replica is down"
+    yield from shared_machine_warnings({member.node_id: member.peer for member in change.members}, change.placement)
     if any(zones.values()):
         if without := [member.name for member in change.members if not member.zone]:
             yield (
