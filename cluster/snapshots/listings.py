@@ -58,9 +58,9 @@ HOLD_S = 0.08
 HOLD_ROUND_TRIPS = 10
 """With distant members, a hold may last this many round trips longer, for a transaction, the mark and the seal."""
 HOLD_GROWTH_MAX = 8
-"""If running writes keep outlasting the hold, as on an overloaded cluster, its limit grows up to this factor."""
+"""If running writes or the seal keep outlasting the hold, as under overload, its limit grows up to this factor."""
 SHORT_HOLDS = 4
-"""The limit of the hold doubles each time that running writes have outlasted this many holds of a listing."""
+"""The limit of the hold doubles each time that this many holds of a listing were outlasted."""
 STRAGGLERS_S = 0.005
 """How long a mark waits for the other replicas after a quorum has replied. With them, it survives a failure."""
 RETRY_DELAY_S = 0.01
@@ -194,6 +194,7 @@ class SnapshotListings:
                     break
                 self.drop(snapshot)
                 if self._now_s() >= end_s:
+                    listing.outlasted_holds += 1
                     return None
             return snapshot
 

@@ -8,6 +8,7 @@ from typing import Literal
 import msgspec
 
 from kvstore.cluster.link.transport import PeerTransport
+from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
@@ -17,6 +18,8 @@ from kvstore.server.backend.broken_links import BrokenLinkView, describe_links
 from kvstore.server.backend.membership_state import MembershipState
 from kvstore.server.config.node_config import NodeConfig
 
+OUTAGE_SHOWS_S = 2.5 * HEARTBEAT_INTERVAL_S
+"""A peer that was already unreachable when a request began has missed a heartbeat after this long."""
 PEER_WAIT_S = 1.5
 """How long a node that has just started waits for connections to all its peers before it reports that it is ready.
 
@@ -120,6 +123,17 @@ class ClusterView:
     def broken_links(self) -> Sequence[BrokenLinkView]:
         """The broken links of this node and of the members that it reaches."""
         return describe_links(self._cluster.broken_links(), self.topology.name_of)
+
+    def is_every_member_responsive(self, for_s: float) -> bool:
+        """Return True if a request that failed after `for_s` seconds cannot have failed because of an outage."""
+        cluster = self._cluster
+        if for_s < OUTAGE_SHOWS_S or self.topology.change is not None or cluster.broken_links():
+            return False
+        return all(
+            cluster.peer_health.is_writable(node_id)
+            and (node_id == self.node_id or not cluster.transport.is_quiet(node_id))
+            for node_id in self.topology.by_node_id
+        )
 
     def _member_view(self, node_id: int) -> MemberView:
         member = self.topology.by_node_id[node_id]

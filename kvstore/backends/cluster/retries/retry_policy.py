@@ -226,6 +226,9 @@ class RetryPolicy:
             return self._unknown_outcome_error(self.error)
         error = self._with_endpoint_details(self.error)
         if error.status is None and not self.may_be_applied:
+            last = self._last_response
+            if isinstance(error, ReadTimedOut) and isinstance(last, ReadTimedOut):
+                error = last  # The node said why the read is slow. The last attempt only had less time.
             return self._current_rate_limit() or error
         if not self.may_be_applied or isinstance(error, OutcomeUnknown):
             return error

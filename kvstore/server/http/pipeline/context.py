@@ -26,7 +26,7 @@ from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_probl
 from kvstore.server.http.pipeline.retries import IdempotencyState
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest, Headers
-from kvstore.server.http.responses.problems import Problem, warn_of_earlier_attempt
+from kvstore.server.http.responses.problems import Problem, adjust_for_overload, warn_of_earlier_attempt
 from kvstore.server.http.responses.response import LARGE_BODY_BYTES, Response
 
 REQUEST_ID = istr("X-Request-Id")
@@ -361,12 +361,13 @@ class RequestContext:
             error.__traceback__ = None
         else:
             problem = unexpected_error_problem(error, request, self.request_id)
+        view = self._dispatcher.service.view
+        problem = adjust_for_overload(problem, view, self._dispatcher.clock() - self.started_s)
         is_final = problem.explicit_outcome == "unknown" or problem.code == "idempotency-key-reused"
         if self.idempotency.may_be_unannounced_retry and not (is_final or self.idempotency.has_record):
             problem = warn_of_earlier_attempt(problem)
         if self.route is not None and not self.level and request.raw_path.startswith(PATHS_WITH_RECEIPT):
             self.level = self.route.query_parser.requested_level(self.query)
-        view = self._dispatcher.service.view
         return render_problem(problem, view, request.method, request.raw_path, self.request_id, self.level)
 
     def begin_replay(self, error: Exception) -> Awaitable[Response] | None:

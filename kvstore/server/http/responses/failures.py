@@ -27,6 +27,7 @@ Failure = _NotApplied | requests.TimedOut | requests.Unknown
 KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
 READ_BEFORE_RETRY = "The write may have been applied, or may still be applied later. Read the key before you retry."
 NEEDS_STRONG = "a policy keeps the history of these keys, so they accept only strong writes; nothing was written"
+TOO_BUSY = "all nodes are up, but the cluster was too busy to finish this request in time"
 RETRY_AFTER_S_MAX = 5.0
 """The longest delay that is suggested after a queue has rejected a request. One slow write can inflate a queue's
 estimate to minutes, and a client gives up at once if the delay exceeds its timeout.
@@ -72,13 +73,18 @@ def failure_problem(
                     "Try another node, or wait until more nodes are up."
                 )
             detail = f"Quorum unavailable: {detail}"
-            return Problem("quorum-unavailable", detail, outcome=no_change, needed=needed, got=got)
+            problem = Problem("quorum-unavailable", detail, outcome=no_change, needed=needed, got=got)
+            if not reason:
+                problem.if_overloaded = overloaded(f"Overloaded: {TOO_BUSY}. Nothing was {verb}. Try again later.")
+            return problem
         case requests.TimedOut(needed=needed, got=got):
             advice = (
                 "Nothing was deleted. It is safe to retry." if verb == "deleted" else "It is safe to retry the read."
             )
             detail = f"Timeout: {got} of {_required_replicas(needed)} replied in time. {advice}"
-            return Problem("timeout", detail, outcome="none", needed=needed, got=got)
+            problem = Problem("timeout", detail, outcome="none", needed=needed, got=got)
+            problem.if_overloaded = Problem("timeout", f"Overloaded: {TOO_BUSY}. {advice}", **problem.fields)
+            return problem
         case requests.Unknown():
             return idempotency_key_reused() if outcome.is_id_reused else _unknown_problem(outcome, verb, unknown_advice)
         case _:
@@ -97,7 +103,9 @@ def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Probl
     fields: dict[str, Any] = {}
     if verb == "written":  # The client can compare this version with the key's to see if the write was applied.
         fields["version"] = None if outcome.version is None else version_text(outcome.version)
-    return Problem("outcome-unknown", detail, outcome="unknown", needed=outcome.needed, got=outcome.got, **fields)
+    problem = Problem("outcome-unknown", detail, outcome="unknown", needed=outcome.needed, got=outcome.got, **fields)
+    problem.if_overloaded = Problem(problem.code, f"Outcome unknown: {TOO_BUSY}. {advice}", **problem.fields)
+    return problem
 
 
 def _policy_problem(violation: requests.PolicyViolation) -> Problem:

@@ -61,6 +61,8 @@ class Problem(KvstoreError):
         self.close = close
         self.receipt_header = ""
         """The value of the KV-Receipt header of the response. It is empty if no replica was contacted."""
+        self.if_overloaded: Problem | None = None
+        """The error to report instead if no member is down, so that the replicas were only too slow."""
 
     @classmethod
     def from_error(cls, error: KvstoreError) -> Problem:
@@ -81,6 +83,16 @@ def adjust_for_membership_change(problem: Problem, view: ClusterView) -> Problem
             "cluster progress`, and run `kvstore cluster abort` if the nodes that it waits for do not come back."
         )
     return problem
+
+
+def adjust_for_overload(problem: Problem, view: ClusterView, took_s: float) -> Problem:
+    """Report a request that ran out of time as overload, and not as missing replicas, if all members are up."""
+    if (adjusted := problem.if_overloaded) is None or not view.is_every_member_responsive(took_s):
+        return problem
+    adjusted.explicit_outcome = problem.explicit_outcome
+    adjusted.receipt_header = problem.receipt_header
+    adjusted.fields = {**problem.fields, **adjusted.fields}
+    return adjusted
 
 
 def outcome_if_not_started(method: str) -> Outcome:
@@ -134,6 +146,7 @@ def warn_of_earlier_attempt(error: KvstoreError, *, is_unknown: bool = True) -> 
     If `is_unknown` is true, also set the error's `outcome` field to `unknown`.
     """
     problem = Problem.from_error(error)
+    problem.if_overloaded = None  # Its message would lack the warning.
     problem.detail += " An earlier attempt of this request may have been applied."
     if is_unknown:
         problem.explicit_outcome = "unknown"
