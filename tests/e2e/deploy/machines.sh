@@ -12,19 +12,25 @@ promtool() { :; }
 
 systemctl() {
   case $* in
-    "enable --now kvstore") run_unit kvstore >journal 2>&1 & ;;
+    "enable --now kvstore" | "enable --now kvstore@"*) start_unit $3 ;;
+    "restart kvstore"*)
+      for unit in "${@:2}"; do kill $(cat $unit.pid); done
+      for unit in "${@:2}"; do flock var/lib/${unit/@/-}/lock true && start_unit $unit; done ;;
     "start kvstore-backup") run_unit kvstore-backup ;;
     "enable --now kvstore-backup.timer" | "restart prometheus") ;;
     *) return 1 ;;
   esac
 }
 
+start_unit() { run_unit $1 >>journal 2>&1 & }
+
 run_unit() (
-  unit=$(sed -E "s#/(etc|var)/#$PWD&#g; s#%d#$PWD/etc/kvstore#g
-    s#/opt/kvstore/bin/##" "$deploy/systemd/$1.service")
+  echo $BASHPID >$1.pid
+  unit=$(sed -E "s#/(etc|var)/#$PWD&#g; s#%d#$PWD/etc/kvstore#g; s#%i#${1#*@}#g
+    s#/opt/kvstore/bin/##" "$deploy/systemd/${1/@*/@}.service")
   setting() { sed -n "s/^$1=//p" <<<"$unit"; }
   mkdir -p "var/lib/$(setting StateDirectory)"
   unset "${!KVSTORE_@}"
-  export $(setting Environment) $(cat "$(setting EnvironmentFile)")
+  export $(setting Environment) $(setting EnvironmentFile | sed 's/^-//' | xargs cat)
   eval "exec $(setting ExecStart)"
 )

@@ -5,18 +5,23 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import ssl
 import sys
+import threading
 import urllib.request
+from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 import yaml
 
+import kvstore
 from tests.e2e.deploy.production_guide import ADDRESSES, BLOCKS, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
 from tests.support.cluster_harness import clean_environment
 from tests.support.ports import BLOCK, PortBlock
@@ -24,6 +29,8 @@ from tests.support.ports import BLOCK, PortBlock
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 INSTALL_STEPS = ("The command line", "Install")
 PROXY = "Behind a proxy"
+SHARED = "Replicas share a machine"
+EVERY_CORE = "Use every core"
 
 
 @pytest.fixture
@@ -33,6 +40,9 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     replacements |= {
         ":7001": f":{ports.base}",
         ":7101": f":{ports.base + BLOCK // 2}",
+        "7000 +": f"{ports.base - 1} +",
+        "7100 +": f"{ports.base + BLOCK // 2 - 1} +",
+        "10.0.0.4": "127.0.0.4",
         "/etc/": "etc/",
         "/var/": "var/",
     }
@@ -44,7 +54,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 
 def test_every_section_of_the_guide_with_commands_is_tested() -> None:
-    assert list(BLOCKS) == [*FIRST_STEPS, *ON_MACHINES, "Compose", RESTORE, PROXY]
+    assert list(BLOCKS) == [*FIRST_STEPS, *ON_MACHINES, EVERY_CORE, "Compose", RESTORE, PROXY]
 
 
 @pytest.mark.cluster
@@ -60,6 +70,36 @@ def test_guide_yields_an_authenticated_monitored_and_backed_up_cluster(shell: Sh
     proxy = tmp_path / HOSTS[0] / "etc/haproxy/kvstore/proxy.pem"
     ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(proxy, f"{proxy}.key")
     assert not [file for file in tmp_path.glob("*/*.token") if file.read_text().strip() in shell.transcript]
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.cluster
+@pytest.mark.skipif(sys.platform != "linux", reason="the guide is written for Linux")
+def test_machines_grow_to_four_nodes_restart_and_are_replaced_under_load(shell: Shell, tmp_path: Path) -> None:
+    shell.follow("The root token", "Three machines", "Start")
+    endpoints, ca, token = shell("echo $KVSTORE_ENDPOINTS $KVSTORE_CA $KVSTORE_TOKEN_FILE").split()
+    is_done = threading.Event()
+
+    def count() -> int:
+        with kvstore.connect(endpoints, ca=ca, token_file=token, timeout=30) as client:
+            calls = 0
+            while not is_done.wait(0.1):
+                client.incr(f"counters/{calls % 20}")
+                calls += 1
+            return calls - sum(int(entry.value) for entry in client.list("counters/", values=True))
+
+    with ThreadPoolExecutor() as pool:
+        lost = pool.submit(count)
+        try:
+            shell.follow(EVERY_CORE)
+        finally:
+            is_done.set()
+    assert lost.result() == 0
+    members = json.loads(shell("kvstore status --output json 2>/dev/null"))["members"]
+    assert Counter(member["peer"].partition(":")[0] for member in members) == {f"127.0.0.{n}": 4 for n in (1, 2, 4)}
+    assert SHARED not in shell("kvstore status")
+    assert SHARED in shell("kvstore cluster replicas 5; kvstore cluster plan")
 
 
 def check_monitoring(directory: Path) -> None:
