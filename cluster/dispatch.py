@@ -189,14 +189,15 @@ class RequestDispatcher:
             respond(token, StatsReply(await self._collect_stats(request.with_history)))
 
     async def _scan(self, scan: Scan | ReadRange, respond: Respond, token: int) -> None:
-        reason = self._health.read_rejection() if self._health.flags else None
+        allows_unverified = isinstance(scan, ReadRange) and scan.allows_unverified
+        reason = self._health.read_rejection(allows_unverified) if self._health.flags else None
         if reason is None:
             epoch = self._topology().epoch
             reply = await (self._replica.scan(scan) if isinstance(scan, Scan) else self._replica.read_range(scan.query))
             if not self._topology().serves(epoch):
                 reply = Unhealthy("partitions were moved during the scan")
             # Check the health again, because rows may have been lost during the scan.
-            reason = self._health.read_rejection() if self._health.flags else None
+            reason = self._health.read_rejection(allows_unverified) if self._health.flags else None
         respond(token, Unhealthy(reason) if reason is not None else reply)
 
 

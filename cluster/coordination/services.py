@@ -51,3 +51,9 @@ class NodeServices:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.context.ballots.when_durable(partial(set_result_once, done, None))
         await done
+
+    def remoteness(self, node_id: int) -> tuple[int, bool]:
+        """Return a sort key that puts near nodes first, and among those, the nodes of this node's zone."""
+        members = self.topology().by_node_id
+        own, other = members.get(self.node_id), members.get(node_id)
+        return self.context.peer_health.distances.rank(node_id), not (own and other and own.zone == other.zone)

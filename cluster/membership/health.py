@@ -74,7 +74,7 @@ class NodeHealth:
     def serves_weak_alone(self) -> bool:
         """True if this node was restarted without a majority, and serves weak requests until its peers verify it.
 
-        It does not vote in that time: it reads its own replica, and defers its writes.
+        It does not vote in that time: its replica serves only weak reads, and writes to it are deferred.
         """
         return self.trusts_own_data and self.flags == HealthFlag.UNVERIFIED
 
@@ -90,9 +90,9 @@ class NodeHealth:
         if previous and not self.flags:
             self.on_healthy()
 
-    def read_rejection(self) -> str | None:
+    def read_rejection(self, allows_unverified: bool = False) -> str | None:
         """Return the reason why this node cannot serve reads, or None if it can."""
-        return self._first_reason(READ_BLOCKING_FLAGS)
+        return None if allows_unverified and self.serves_weak_alone else self._first_reason(READ_BLOCKING_FLAGS)
 
     def write_rejection(self, needs_space: bool = True) -> str | None:
         """Return the reason why this node cannot take part in writes, or None if it can."""
@@ -196,6 +196,15 @@ class PeerHealth:
     def readable(self, node_ids: Iterable[int]) -> list[int]:
         """Return the given nodes that can serve reads, in their original order."""
         return [node_id for node_id in node_ids if self.is_readable(node_id)]
+
+    def unverified(self, node_ids: Iterable[int]) -> list[int]:
+        """Return the given nodes that may serve weak reads although no majority has verified them since a restart."""
+        return list(filter(self._is_unverified, node_ids))
+
+    def _is_unverified(self, node_id: int) -> bool:
+        if node_id == self._own_id:
+            return self._own.serves_weak_alone
+        return self.flags.get(node_id) == HealthFlag.UNVERIFIED and self._is_alive(node_id)
 
     @property
     def has_unwritable_node(self) -> bool:

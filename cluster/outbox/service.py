@@ -81,8 +81,7 @@ class Outbox:
         return self._services.replica.peek(key) if is_replica and key not in self._deferred else None
 
     def _rejection(self) -> object:
-        health = self._services.health
-        reason = None if health.serves_weak_alone else health.read_rejection()
+        reason = self._services.health.read_rejection(allows_unverified=True)
         rejection = self._coordinator.check_writable(1, needs_disk_space=True)
         return rejection or (reason and ReplicasUnavailable(1, 0, (), reason))
 

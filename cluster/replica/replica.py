@@ -253,6 +253,8 @@ class Replica:
         A Paxos prepare needs almost no disk space. Whether an accept needs any depends on the cached record that it
         replaces.
         """
+        if type(request) is ReadRecord and request.allows_unverified and self._health.serves_weak_alone:
+            return None
         needs_no_space = type(request) is Prepare
         if type(request) is Accept:
             held = self.peek(request.key)
@@ -297,18 +299,6 @@ class Replica:
         if entry is not None:
             return entry.state
         return ReplicaState() if self._cache.key_filter.is_new(key) else None
-
-    def read_unverified(self, key: bytes, on_state: Callable[[ReplicaState | None], None]) -> None:
-        """Pass the key's stored state, or None if it cannot be read, to a weak read of a node that is not verified."""
-
-        def on_loaded() -> None:
-            on_state(self.peek_committed(key))
-            self.states.shrink()
-
-        if self._loader.entries_of([key])[0] is None:
-            self._loader.load_keys([key], on_loaded)
-        else:
-            on_loaded()
 
     def peek_committed(self, key: bytes) -> ReplicaState | None:
         """Return the key's cached state if it is also on disk, so that a read may return it at once, or else None."""

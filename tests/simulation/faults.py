@@ -20,6 +20,7 @@ from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
+from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -56,7 +57,15 @@ from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import NONE
-from tests.simulation import coordinator_failures, mutant_patches, outbox_clients, partitions, scenarios, weak_races
+from tests.simulation import (
+    coordinator_failures,
+    large_sites,
+    mutant_patches,
+    outbox_clients,
+    partitions,
+    scenarios,
+    weak_races,
+)
 from tests.simulation.history import Violation
 from tests.simulation.options import SimulationOptions, draw_partition_options
 from tests.simulation.runner import run_seed
@@ -838,6 +847,22 @@ MUTANTS = (
         lambda: [patch.object(Outbox, "acknowledged_count", lambda self: 0)],
         scenarios.ONE_SPARE,
         outbox_clients.leave_with_waiting_changes,
+    ),
+    Mutant(
+        "restarted-neighbour-ignored",
+        "a replica that restarted without a majority serves the weak requests of other nodes",
+        "after a restart, a cut-off site with several nodes rejects most weak requests",
+        lambda: [patch.object(PeerHealth, "unverified", lambda self, node_ids: [])],
+        large_sites.OPTIONS,
+        large_sites.restart_the_cut_off_site,
+    ),
+    Mutant(
+        "deferred-write-vanishes",
+        "a deferred write stays visible until the replica at its coordinator's site has it",
+        "a weak read misses an earlier weak write through the same node",
+        lambda: [patch.object(DisplacedWrites, "_would_vanish", lambda *_: False)],
+        large_sites.OPTIONS,
+        large_sites.merge_before_the_local_replica,
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

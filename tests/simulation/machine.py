@@ -249,7 +249,7 @@ class Machine:
     def config(self) -> NodeConfig:
         """Return the node's identity and membership settings. Their path and addresses are never really opened."""
         peers = [f"{ADDRESS}:{FIRST_PORT + host}" for host in range(self.options.hosts)]
-        members = ",".join(f"{member.name}={member.peer}" for member in self.first_topology.members)
+        members = ",".join(f"{each.name}={each.peer}@{each.zone}".rstrip("@") for each in self.first_topology.members)
         flags = {"name": self.name, "cluster_name": CLUSTER_NAME, "data": self.name, "peer": peers[self.host]}
         flags |= {"http": f"{ADDRESS}:{FIRST_PORT - 1}", "partitions": str(self.first_topology.partitions)}
         return load_config(flags | ({"join": ",".join(peers)} if self.joins else {"members": members}), {})

@@ -57,6 +57,7 @@ from tests.simulation.loop import Lifetime, SimulationLoop
 from tests.simulation.trace import Trace
 
 LOSS_DETECTION_S_MAX = 4.0
+LOCAL_DELAY_S = 0.0002
 DUPLICATE_DELAY_S_MAX = 3.0
 _MAY_BE_DUPLICATED = (ReadRecord, DigestRead, Prepare, PrepareMany, Accept, AcceptMany, UnderEpoch, TopologyRequest)
 ADDRESS = "127.0.0.1"
@@ -107,6 +108,8 @@ class SimulatedLink:
     """One direction between two nodes."""
 
     is_cut: bool = False
+    is_local: bool = False
+    """True if both nodes are at the same site."""
     slow_s: float = 0.0
     """An extra delay for every frame, while the link is slow."""
     last_arrival_s: float = 0.0
@@ -222,7 +225,7 @@ class SimulatedNetwork:
         """Draw the delay of the next frame on the link."""
         conditions = self.conditions
         random = self.random.random
-        delay_s = conditions.delay_s * (1.0 + random() / 2) + link.slow_s
+        delay_s = (LOCAL_DELAY_S if link.is_local else conditions.delay_s) * (1.0 + random() / 2) + link.slow_s
         if conditions.tail and random() < conditions.tail:
             delay_s += random() * conditions.tail_s
         return delay_s

@@ -19,6 +19,8 @@ class SimulationOptions:
     """
 
     nodes: int = 3
+    sites: int = 0
+    """The number of zones, to which the nodes belong in turn. Links within a zone have a delay of LOCAL_DELAY_S."""
     partitions: int = 4
     clients: int = 5
     keys: int = 4

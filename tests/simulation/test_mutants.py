@@ -55,6 +55,8 @@ QUICK = (
     "minority-writes-not-reported",
     "restart-ahead-of-the-clock",
     "no-relay",
+    "restarted-neighbour-ignored",
+    "deferred-write-vanishes",
     "requests-stay-on-broken-link",
     "round-waits-for-silent-replica",
     *(name for name in BY_NAME if name.startswith(("history-", "outbox-"))),

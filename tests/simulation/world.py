@@ -93,7 +93,8 @@ class SimulatedWorld:
         options = self.options
         random = Random(f"world of {self.seed}")
         addresses = {f"n{host}": (ADDRESS, FIRST_PORT + host) for host in range(options.nodes)}
-        first_topology = initial_topology(CLUSTER_NAME, addresses, {}, 3, options.partitions)
+        zones = {name: f"site{host % options.sites}" for host, name in enumerate(addresses) if options.sites}
+        first_topology = initial_topology(CLUSTER_NAME, addresses, zones, 3, options.partitions)
         self.epochs = EpochHistory(first_topology)
         conditions = LinkConditions(
             options.delay_s,
@@ -107,6 +108,8 @@ class SimulatedWorld:
         self.network = SimulatedNetwork(
             self.loop, Random(random.getrandbits(64)), self.trace, options.hosts, conditions
         )
+        for (source, target), link in self.network.links.items():
+            link.is_local = bool(options.sites) and (source - target) % options.sites == 0
         self.machines = [
             Machine(self.network, host, first_topology, options, Random(random.getrandbits(64)))
             for host in range(options.hosts)

@@ -19,6 +19,7 @@ from kvstore.cluster.coordination.expiry import is_expired, needs_read_back, new
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
 from kvstore.cluster.coordination.reading.read_repair import ReadRepair
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
@@ -33,14 +34,14 @@ from kvstore.cluster.model.requests import (
     TimedOut,
     Unknown,
 )
-from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult, ReadRecord, RecordReply
 from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
 from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.cluster.runtime import tasks
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
-from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
+from kvstore.storage.record import INTENT_TYPE, Record, is_intent
 
 READ_BACK_TIMEOUT_S = 5.0
 """The timeout of the background check that a weak read starts when it finds a key locked by a transaction."""
@@ -55,7 +56,8 @@ class KeyReader:
     def __init__(self, services: NodeServices, submit: Submit, deferred: Mapping[bytes, Record]) -> None:
         """Create the reader. `submit` sends a proposal to its key's primary, and `deferred` has the deferred writes."""
         self._deferred = deferred
-        self._health = services.health
+        self._tasks = services.tasks
+        self._remoteness = services.remoteness
         self._distances = services.context.peer_health.distances
         self.context = services.context
         self.own_id = services.node_id
@@ -108,8 +110,9 @@ class KeyReader:
                 return
         alive = self._preferred_replicas(node_ids)
         if votes(alive) < request.needed:
-            if one_is_enough and own_id in node_ids and self._health.serves_weak_alone:
-                self._replica.read_unverified(request.key, partial(self._on_unverified_state, request, on_outcome))
+            if one_is_enough and (unverified := self.context.peer_health.unverified(topology.owners[partition])):
+                node_id = own_id if own_id in unverified else min(unverified, key=self._remoteness)
+                self._tasks.spawn(self._read_unverified(node_id, request, on_outcome), "read an unverified replica")
                 return
             on_outcome(ReplicasUnavailable(request.needed, votes(alive), topology.names(alive)))
             return
@@ -151,14 +154,17 @@ class KeyReader:
         else:
             self.begin_read(request, on_read, with_deferred=False)
 
-    def _on_unverified_state(
-        self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None], state: ReplicaState | None
+    async def _read_unverified(
+        self, node_id: int, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]
     ) -> None:
-        if state is None:
-            on_outcome(ReplicasUnavailable(request.needed, 0, ()))
+        read = ReadRecord(request.key, value=True, allows_unverified=True)
+        reply = (await broadcast(self.context.transport, {node_id: read}, request.timeout_s)).get(node_id)
+        if isinstance(reply, RecordReply):
+            self.context.ballots.absorb(NONE if reply.record is None else reply.record.ballot)
+            names = self._topology().names((node_id,))
+            self.finish_weak_read(request, reply.record, names, request.timeout_s, on_outcome)
         else:
-            names = self._topology().names((self.own_id,))
-            self.finish_weak_read(request, state.record, names, request.timeout_s, on_outcome)
+            on_outcome(ReplicasUnavailable(request.needed, 0, ()))
 
     def finish_weak_read(
         self,
@@ -223,8 +229,8 @@ class KeyReader:
             self._rotation += 1
             offset = self._rotation % len(others)
             others = others[offset:] + others[:offset]
-            if self._distances.far:
-                others.sort(key=self._distances.rank)
+            if self._distances.far or own_id not in node_ids:
+                others.sort(key=self._remoteness)
         return (own_id, *others) if own_id in node_ids and is_readable(own_id) else tuple(others)
 
 

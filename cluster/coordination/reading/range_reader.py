@@ -128,8 +128,8 @@ class RangeReader:
         """Return the first part of the query's range, as `needed` replicas of each partition report it."""
         alive = self._readable(topology, snapshot)
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
-            own = None if is_strong else await self._read_unverified(topology, query, needed)
-            return own or ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
+            merged = None if is_strong or needed > 1 else await self._read_unverified(topology, query, deadline_s)
+            return merged or ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
         if self._epoch != topology.epoch:
             self._epoch = topology.epoch
             self._watermarks = self._digest_watermarks = ()
@@ -176,15 +176,18 @@ class RangeReader:
         request = ReadRange(query) if self._reads_ranges(node_id) else legacy_scans.as_scan(query)
         return self._context.for_epoch(topology.epoch, request)
 
-    async def _read_unverified(self, topology: Topology, query: RangeQuery, needed: int) -> MergedBlock | None:
-        """Return this node's own block if it serves weak requests before it is verified, and has all the keys."""
-        own = (self._own_id,)
-        if not self._services.health.serves_weak_alone or votes_below_quorum(topology, own, needed) is not None:
-            return None
-        reply = await self._services.replica.read_range(query)
-        if not isinstance(reply, RangeReply):
-            return None
-        return merge_by_digest({self._own_id: reply.block}, [own], query.keys, reply.block.last)
+    async def _read_unverified(self, topology: Topology, query: RangeQuery, deadline_s: float) -> MergedBlock | None:
+        """Read a block from one replica of each partition, including those that restarted without a majority."""
+
+        async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
+            requests = {node_id: ReadRange(one, allows_unverified=True) for node_id, one in queries.items()}
+            replies = await broadcast(self._context.transport, requests, deadline_s - self._now_s())
+            blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
+            return blocks if len(blocks) == len(queries) else None
+
+        running = self._readable(topology, None) + self._context.peer_health.unverified(topology.by_node_id)
+        quorums = self._choose(topology, list(filter(self._reads_ranges, running)), 1, needs_all=False)
+        return None if quorums is None else await self._read_by_digest(ask, query, quorums)
 
     def _choose(self, topology: Topology, capable: list[int], needed: int, needs_all: bool) -> Quorums | None:
         """Choose the nodes whose digests are compared. With `needs_all`, add all others that are not being avoided.
@@ -213,7 +216,7 @@ class RangeReader:
 
     def _in_order_of_preference(self, node_ids: list[int]) -> list[int]:
         """Sort the nodes by distance, and then by id beginning with this node's. Avoided nodes come last."""
-        rank = self._context.peer_health.distances.rank
+        rank = self._services.remoteness
         return sorted(node_ids, key=lambda node: (self._is_avoided(node), rank(node), node < self._own_id, node))
 
     def _is_avoided(self, node_id: int) -> bool:

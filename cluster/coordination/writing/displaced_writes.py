@@ -23,7 +23,14 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
-from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import (
+    Change,
+    ChangeOutcome,
+    PeerResult,
+    ReadBackResult,
+    ReadRecord,
+    RecordReply,
+)
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
@@ -232,15 +239,39 @@ class DisplacedWrites:
         """Return True if this node's weak reads show a merged write only because it is still stored as deferred."""
         services = self._services
         topology = self._topology()
-        if not self._is_deferred(key, record) or services.health.flags:
+        if not self._is_deferred(key, record):
             return False
-        if services.node_id not in topology.replicas_of(key) or topology.name_of(services.node_id) in outcome.replicas:
+        if (neighbour := self._neighbour(key)) is not None:
+            return topology.name_of(neighbour) not in outcome.replicas
+        if services.health.flags or services.node_id not in topology.replicas_of(key):
             return False
         state = services.replica.peek(key)
-        return state is None or state.version < record.version
+        is_missing = state is None or state.version < record.version
+        return is_missing and topology.name_of(services.node_id) not in outcome.replicas
+
+    def _neighbour(self, key: bytes) -> int | None:
+        """Return the other node that serves all of this node's weak reads of a key, if it can still get the write."""
+        node_ids = self._topology().replicas_of(key)
+        if self._services.node_id in node_ids:
+            return None
+        remoteness = self._services.remoteness
+        nearest, *others = sorted(node_ids, key=remoteness)
+        peer_health = self._context.peer_health
+        is_running = peer_health.is_writable(nearest) or peer_health.unverified((nearest,))
+        return nearest if is_running and others and remoteness(nearest) < remoteness(others[0]) else None
 
     def _on_repaired(self, key: bytes, version: int, outcome: ChangeOutcome) -> None:
-        self._finish(key, version if isinstance(outcome, ReadBackResult) else None)
+        if not isinstance(outcome, ReadBackResult):
+            self._finish(key, None)
+        elif key in self.deferred and (neighbour := self._neighbour(key)) is not None:
+            read = ReadRecord(key, value=False, allows_unverified=True)
+            self._context.transport.send(neighbour, read, partial(self._on_neighbour_read, key, version))
+        else:
+            self._finish(key, version)
+
+    def _on_neighbour_read(self, key: bytes, version: int, node_id: int, reply: PeerResult) -> None:
+        is_missing = isinstance(reply, RecordReply) and (reply.record is None or reply.record.version < version)
+        self._finish(key, NONE if is_missing else version)
 
     def _finish(self, key: bytes, delivered: int | None) -> None:
         """End a proposal. `delivered` is the version up to which the key's writes are done, or None after a failure."""

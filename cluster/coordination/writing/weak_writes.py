@@ -90,16 +90,18 @@ class WeakWriter:
         topology = self._topology()
         return not (topology.is_changed and topology.is_transient(self.own_id))
 
+    @property
+    def _is_able(self) -> bool:
+        return not self._health.flags or self._health.serves_weak_alone
+
     def may_defer(self, write: PendingWrite, record: Record) -> bool:
         """Return True if the write may be acknowledged once it is on this node's disk, to be merged afterwards.
 
         A write that asks for a majority may not, even if that is one replica, because no atomic operation may miss it.
         """
-        is_able = not self._health.flags or self._health.serves_weak_alone
         has_capacity = self.displaced.has_merge_capacity and self.hints.has_capacity(write.key, record)
-        return (
-            write.batch.needed == 1 < self._topology().majority and is_able and has_capacity and self.may_hold_only_copy
-        )
+        needs_one = write.batch.needed == 1 < self._topology().majority
+        return needs_one and self._is_able and has_capacity and self.may_hold_only_copy
 
     def submit(self, batch: ChangeBatch, indexes: Iterable[int], level: Level) -> None:
         """Write the batch's puts at `indexes`. Each put gets exactly one outcome, by its deadline."""
@@ -117,7 +119,7 @@ class WeakWriter:
         for write in writes:
             batch = write.batch
             key = write.key
-            is_alone = not available and batch.needed == 1 and self._stands_in_for_own_replica(key, topology)
+            is_alone = not available and batch.needed == 1 and self._stands_in_for_replica(key, topology)
             if available < batch.needed and not batch.is_hintable and not is_alone:
                 write.report(ReplicasUnavailable(batch.needed, available, topology.names(alive)))
                 continue
@@ -140,9 +142,10 @@ class WeakWriter:
             for request, chunk in split_accepts(accepts, accept_writes):
                 call_safely(_WeakRound(self, alive, topology, needed, request, chunk).begin)
 
-    def _stands_in_for_own_replica(self, key: bytes, topology: Topology) -> bool:
-        """Return True if this node is a replica of the key, but may not vote because no majority has verified it."""
-        return self._health.serves_weak_alone and topology.majority > 1 and self.own_id in topology.replicas_of(key)
+    def _stands_in_for_replica(self, key: bytes, topology: Topology) -> bool:
+        """Return True if a replica of the key is running, but may not vote because no majority has verified it."""
+        unverified = self.context.peer_health.unverified(topology.replicas_of(key))
+        return bool(unverified) and topology.majority > 1 and self._is_able
 
     def _ensure_announced(self, write: PendingWrite, record: Record, topology: Topology) -> bool:
         """Return True if the key's primary already expects weak writes in the key's partition.

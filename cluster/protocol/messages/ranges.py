@@ -18,8 +18,10 @@ class RangeReply(Struct, frozen=True, array_like=True, gc=False, tag=110):
     """The replica's GC watermarks that are above those in the query, by partition."""
 
 
-class ReadRange(Struct, frozen=True, array_like=True, gc=False, tag=110):
+class ReadRange(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=110):
     """Asks a replica for the digest of a key range, and optionally for its rows. It needs RANGE_PROTOCOL."""
 
     reply_type: ClassVar[type] = RangeReply
     query: RangeQuery
+    allows_unverified: bool = False
+    """True for a weak read that no verified replica can serve. See NodeHealth.serves_weak_alone."""

@@ -204,12 +204,14 @@ class ScanReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
 
 
 @final
-class ReadRecord(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+class ReadRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=1):
     """Asks a replica for its record of a key. If `value` is False, the replica leaves the value out."""
 
     reply_type: ClassVar[type] = RecordReply
     key: Key
     value: bool
+    allows_unverified: bool = False
+    """True for a weak read that no verified replica can serve. See NodeHealth.serves_weak_alone."""
 
 
 class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):

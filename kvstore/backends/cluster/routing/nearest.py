@@ -1,12 +1,14 @@
 """Chooses the endpoint for each request of a client that is much nearer to some nodes than to others.
 
-A request goes to its key's primary if that is near, else to a near replica, and else to the nearest endpoint. Two kinds
-of failure change that choice until the next refresh:
+A strong request goes to its key's primary if that is near, else to a near replica, and else to the nearest endpoint.
+All weak and eventual requests go to the nearest endpoint, because only the node that took a write may be able to show
+it. Two kinds of failure change that choice until the next refresh:
 
 - An endpoint is silent if it does not respond or is shutting down. All requests avoid it.
 - An endpoint is unavailable if it is slow, responds with an error such as 503, or is unhealthy according to the other
-  nodes. Strong requests avoid it. Weak and eventual requests avoid it only for another near endpoint, because a node
-  that is cut off from the other sites still serves them, and its clients probably cannot reach those sites either.
+  nodes. Strong requests avoid it. Weak and eventual requests leave it only if one of them has failed there, and only
+  for another near endpoint. A node that is cut off from the other sites still serves them, and its clients probably
+  cannot reach those sites either.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ class NearestEndpoints:
         self._table = table
         self.silent = set(times_s).difference(responding)
         self.unavailable = set() if table is None else set(times_s) - table.healthy_endpoints()
+        self.failed_weak: set[str] = set()
 
     def endpoint_for(self, route: Destination | None, is_weak: bool) -> str | None:
         """Return the endpoint to try first, or None if all are silent. `is_weak` also covers eventual requests."""
@@ -49,10 +52,12 @@ class NearestEndpoints:
             usable = self._available(usable)
         limit_s = near_limit_s(self._times_s[usable[0]])
         near = [endpoint for endpoint in usable if self._times_s[endpoint] <= limit_s]
+        if is_weak:
+            return next((endpoint for endpoint in near if endpoint not in self.failed_weak), near[0])
         table = self._table
         if route is not None and table is not None and (route.to_primary or not table.all_are_replicas):
             near = [endpoint for endpoint in table.replica_endpoints(route) if endpoint in near] or near
-        return self._available(near)[0]
+        return near[0]
 
     def responding(self) -> list[str]:
         """Return the endpoints that are not silent, nearest first."""

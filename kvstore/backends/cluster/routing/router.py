@@ -191,6 +191,8 @@ class Router:
         """Stop keeping weak requests at an unavailable endpoint, because it does not serve them either."""
         if endpoint == self._weak_endpoint:
             self._weak_endpoint = None
+        if self.nearest is not None:
+            self.nearest.failed_weak.add(endpoint)
 
     def note_unavailable(self, endpoint: str, *, is_alive: bool) -> None:
         """Avoid a slow or unavailable endpoint until the next refresh, but keep weak requests away from far endpoints.
@@ -278,11 +280,11 @@ class Router:
         return overviews
 
     def _update_nearest(self, responding: Collection[str]) -> None:
-        """Route by distance if an endpoint is far, or if only one has ever responded, as at a site that is cut off."""
+        """Route by distance if an endpoint is far, or if at most half have ever responded, as at a cut-off site."""
         endpoints = set(self._endpoints) - self._load_balancers
         times_s = {endpoint: time_s for endpoint, time_s in self.round_trips.times_s().items() if endpoint in endpoints}
-        if self.round_trips.far() & endpoints or len(times_s) == 1 < len(self._endpoints) == len(endpoints):
-            incumbent = None if (previous := self.nearest) is None else previous.order[0]
+        if self.round_trips.far() & endpoints or 0 < 2 * len(times_s) <= len(self._endpoints) == len(endpoints):
+            incumbent = self._endpoints[0] if (previous := self.nearest) is None else previous.order[0]
             self.nearest = NearestEndpoints(times_s, responding, self._table, incumbent)
         else:
             self.nearest = None

@@ -84,12 +84,16 @@ async def test_noise_does_not_move_weak_requests_between_near_nodes() -> None:
     assert choices(await refreshed(cluster), is_weak=True) == {"n1"}
 
 
-async def test_unavailable_node_keeps_weak_requests_unless_another_node_is_near() -> None:
+async def test_unavailable_node_keeps_weak_requests_until_one_fails_and_another_node_is_near() -> None:
     cluster = await refreshed(fake_cluster(n1=NEAR, n2=[0.005], n3=FAR))
     cluster.router.note_unavailable("http://n1", is_alive=True)
-    assert choices(cluster) == choices(cluster, is_weak=True) == {"n2"}
+    assert (choices(cluster), choices(cluster, is_weak=True)) == ({"n2"}, {"n1"})
+
+    cluster.router.note_weak_failure("http://n1")
+    assert choices(cluster, is_weak=True) == {"n2"}
 
     cluster.router.note_unavailable("http://n2", is_alive=True)
+    cluster.router.note_weak_failure("http://n2")
     assert (choices(cluster), choices(cluster, is_weak=True)) == ({"n3"}, {"n1"})
 
 
