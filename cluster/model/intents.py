@@ -160,6 +160,8 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
     holds_other_keys: bool = False
     """True if the transaction has already locked other keys. It may be blocking others, so it is served first."""
     now_ms: int = 0
+    after: Record | None = None
+    """If set, the step locks nothing, and adds this new record to the attempt's intent that has the same version."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the record that locks the key for the transaction, or None if the key is locked or an operation fails.
@@ -168,6 +170,11 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
         purged.
         """
         assert base is not None
+        if self.after is not None:
+            held = intent_of(base)
+            if held is None or held.after is not None or not self.completes(held):
+                return None
+            return replace(base, ballot=ballot, value=_encode(replace(held, after=self.after)))
         if is_intent(base) or not isinstance(evaluated := evaluate(self.operations, base, ballot), Evaluated):
             return None
         after = (
@@ -177,6 +184,10 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
         )
         intent = _encode(Intent(self.attempt, ballot, replace(base, requests=None), after))
         return Record(ballot, base.version, False, intent, INTENT_TYPE, 0, evaluated.record.fences)
+
+    def completes(self, intent: Intent) -> bool:
+        """Return True if `after` was computed from exactly this intent, and not from a delayed duplicate of it."""
+        return self.after is not None and (intent.attempt, intent.version) == (self.attempt, self.after.version)
 
 
 class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
@@ -232,7 +243,7 @@ class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
         If the attempt does not commit, the record is kept until the attempt is too old to commit. If the record expired
         sooner, a delayed commit of the attempt could still succeed.
         """
-        if is_intent(base):  # A batch of idempotent writes has locked this transaction record.
+        if is_intent(base):  # A batch of transactions has locked this transaction record.
             return None
         current = txn_record_of(base)
         number = self.attempt.number

@@ -38,4 +38,6 @@ HISTORY_PAGES_PROTOCOL = 15
 PARTITION_PROTOCOL = 16
 """The protocol version from which nodes relay requests, report their undelivered weak writes in heartbeats, and compare
 hash trees with short checksums and long ranges of leaves."""
+BATCH_PROTOCOL = 16
+"""The protocol version from which a primary can add the new value to an intent, as a batch of transactions needs."""
 LATEST_PROTOCOL = PARTITION_PROTOCOL

@@ -2,5 +2,6 @@
 
 A transaction locks each key by writing an intent, a provisional record, to it. Start with transaction.py, which has the
 commit protocol for one attempt. service.py is the entry point: it retries attempts, and cleans up the intents of failed
-coordinators. outcomes.py has the request and result types.
+coordinators. write_batcher.py lets transactions on the same keys share a run.
+outcomes.py has the request and result types.
 """

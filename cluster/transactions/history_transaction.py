@@ -11,6 +11,7 @@ or after it, and two transactions with a common key have their times in the orde
 from __future__ import annotations
 
 from collections import defaultdict
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,71 +20,84 @@ from kvstore.cluster.model.intents import BUSY, TxnAttempt, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation, Evaluated, OperationFailed, SetAction, evaluate
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, NodeOverloaded, ReplicasUnavailable
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
-from kvstore.cluster.transactions.outcomes import TransactionRequest
+from kvstore.cluster.transactions.outcomes import Recording, TransactionRequest
 from kvstore.cluster.transactions.transaction import GROUP_BYTES_MAX, Check, Observe, Propose, Transaction
 from kvstore.storage.record import Record
 
 Obstacle = ReplicasUnavailable | NodeOverloaded
 
 
+class KeyChange(NamedTuple):
+    before: Record | None
+    after: Record
+    recording: Recording
+
+
 class HistoryTransaction(Transaction):
     def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
-        assert request.history is not None
-        self._recording = request.history
-        self._sizes = defaultdict(int, dict.fromkeys(request.history.coverage, 0) | dict(request.stored_sizes))
+        covered = request.history.coverage if request.history else ()
+        self._sizes = defaultdict(int, dict.fromkeys(covered, 0) | dict(request.stored_sizes))
         super().__init__(replace(request, stored_sizes=self._sizes), attempt, propose, check)
-        self._changes: dict[bytes, tuple[Record | None, Record]] = {}
-        """The old and new record of each locked key whose history has not been read yet."""
-        self._prepared: list[PreparedChange] = []
+        self._changes: dict[bytes, list[KeyChange]] = {}
+        """The changes of each locked key whose history has not been read yet. Only a batch has several for a key."""
+        self._prepared: list[tuple[PreparedChange, Recording, list[KeyChange]]] = []
+        """For each key, its first change, how to record that, and its later changes."""
         self._conditions: dict[bytes, Condition] = {}
         """For each head, the condition that it is still as it was read."""
 
     def _evaluate(self, key: bytes, record: Record | None, version: int) -> OperationFailed | None:
-        if version and key in self._recording.coverage:
+        if version and (recording := self._request.history) and key in recording.coverage:
             evaluated = evaluate(self._operations_on(key), record, version)
             assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
-            self._changes[key] = record, evaluated.record
+            self._add_change(key, KeyChange(record, evaluated.record, recording))
         return super()._evaluate(key, record, version)
 
+    def _add_change(self, key: bytes, change: KeyChange) -> None:
+        if change.after.value is not None or (change.before is not None and change.before.value is not None):
+            self._changes.setdefault(key, []).append(change)
+
     async def _after_round(self, *, is_last: bool) -> Obstacle | None:
-        size = sum(len(record.value or b"") for records in self._changes.values() for record in records if record)
-        if not (is_last or size >= GROUP_BYTES_MAX):
+        records = (record for first, *_ in self._changes.values() for record in (first.before, first.after) if record)
+        if not (is_last or sum(len(record.value or b"") for record in records) >= GROUP_BYTES_MAX):
             return None
         changes, self._changes = self._changes, {}
         reads = await self._propose([(history_key(key), Observe(waits=True)) for key in changes]) if changes else ()
         writes: Writes = {}
-        for (key, (before, after)), found in zip(changes.items(), reads, strict=True):
+        for (key, (first, *later)), found in zip(changes.items(), reads, strict=True):
             if not isinstance(found, ReadBackResult):
                 return found if isinstance(found, Obstacle) else BUSY
-            writes |= self._prepare(key, before, after, found.record)
+            head = found.record
+            self._conditions[history_key(key)] = (
+                Condition(ConditionKind.IF_ABSENT)
+                if head is None or head.value is None
+                else Condition(ConditionKind.IF_VERSION, head.version)
+            )
+            self._prepared.append((_prepare(key, first, head and head.value, writes), first.recording, later))
         return await self._lock_internal_keys(writes | self._finish() if is_last else writes)
 
-    def _prepare(self, key: bytes, before: Record | None, after: Record, head: Record | None) -> Writes:
-        """Remember a change until its time is known, and return the writes of its large values."""
-        history = History.decode(key, head.value if head else None)
-        change, writes = history.prepare_change(before, after, self._recording.author)
-        if change is not None:
-            self._prepared.append(change)
-            unchanged = Condition(ConditionKind.IF_ABSENT)
-            if head is not None and head.value is not None:
-                unchanged = Condition(ConditionKind.IF_VERSION, head.version)
-            self._conditions[history_key(key)] = unchanged
+    def _finish(self) -> Writes:
+        time_ms = 0
+        for change, first, later in self._prepared:
+            recordings = (first, *(each.recording for each in later))
+            policy_times = [recording.coverage[change.history.key].changed_ms for recording in recordings]
+            time_ms = max(time_ms, first.now_ms(), change.history.last_ms, *policy_times)
+        writes: Writes = {}
+        for change, recording, later in self._prepared:
+            key = change.history.key
+            writes |= self._add_entry(change, recording, time_ms)
+            for each in later:
+                prepared = _prepare(key, each, writes[history_key(key)], writes)
+                writes |= self._add_entry(prepared, each.recording, max(time_ms, prepared.history.last_ms))
         return writes
 
-    def _finish(self) -> Writes:
-        recording = self._recording
-        policy_times = [coverage.changed_ms for coverage in recording.coverage.values()]
-        time_ms = max([recording.now_ms(), *policy_times, *(change.history.last_ms for change in self._prepared)])
-        writes: Writes = {}
-        for change in self._prepared:
-            history = change.history
-            added, has_leftovers = change.finish(time_ms, recording.coverage[history.key], may_page=recording.may_page)
-            if has_leftovers:
-                recording.keys_with_leftovers.add(history.key)
-            if None in added.values():
-                self._sizes.update({history.value_key(entry): entry.size or 0 for entry in history.entries})
-            writes |= added
-        return writes
+    def _add_entry(self, change: PreparedChange, recording: Recording, time_ms: int) -> Writes:
+        history = change.history
+        added, has_leftovers = change.finish(time_ms, recording.coverage[history.key], may_page=recording.may_page)
+        if has_leftovers:
+            recording.keys_with_leftovers.add(history.key)
+        if None in added.values():
+            self._sizes.update({history.value_key(entry): entry.size or 0 for entry in history.entries})
+        return added
 
     async def _lock_internal_keys(self, writes: Writes) -> Obstacle | None:
         self._sizes.update({name: len(value) for name, value in writes.items() if value is not None})
@@ -99,3 +113,11 @@ class HistoryTransaction(Transaction):
             if not all(self.intents[name] for name in names):
                 return next((outcome for outcome in outcomes if isinstance(outcome, Obstacle)), BUSY)
         return None
+
+
+def _prepare(key: bytes, change: KeyChange, head: bytes | None, writes: Writes) -> PreparedChange:
+    """Return a change without its time, and add the writes of its large values to `writes`."""
+    prepared, values = History.decode(key, head).prepare_change(change.before, change.after, change.recording.author)
+    assert prepared is not None
+    writes |= values
+    return prepared

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -117,6 +118,18 @@ class TransactionRequest(Struct, frozen=True):
         if self.history is not None and not self.history.coverage.keys().isdisjoint(self.deleted_keys):
             return NoDiskSpace(HISTORY_NEEDS_SPACE, is_for_history=True)
         return NoDiskSpace(RECORD_NEEDS_SPACE if self.deleted_keys else reason)
+
+
+class PendingTransaction(NamedTuple):
+    """A transaction request, the internal key that stores its outcome, and its deadline."""
+
+    request: TransactionRequest
+    record_key: bytes
+    deadline_s: float
+    created_ms: int = 0
+    """A Unix time before which no request can have used the record key, or 0 if that is not known."""
+    has_waited: bool = False
+    """True if the transaction has spent some of its timeout in the coordinator's queue."""
 
 
 class TxnCompleted(Struct, frozen=True):

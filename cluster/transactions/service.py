@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from functools import partial
 from math import inf
-from typing import assert_never
 
 from msgspec.structs import replace
 
@@ -32,10 +31,8 @@ from kvstore.cluster.model.intents import (
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationFailed, OperationResult
 from kvstore.cluster.model.requests import (
     Conflict,
-    InvalidFence,
     NodeOverloaded,
     NoDiskSpace,
-    PolicyViolation,
     ReplicasUnavailable,
     Unknown,
     WriteOk,
@@ -51,6 +48,7 @@ from kvstore.cluster.protocol.messages.replication import (
     TxnRunningReply,
 )
 from kvstore.cluster.protocol.versions import (
+    BATCH_PROTOCOL,
     FIRST_BALLOT_PROTOCOL,
     OUTCOME_LOOKUP_PROTOCOL,
     PRIORITY_LOCK_PROTOCOL,
@@ -59,27 +57,23 @@ from kvstore.cluster.protocol.versions import (
 from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 from kvstore.cluster.transactions import transaction
+from kvstore.cluster.transactions.batch_transaction import Batch, BatchTransaction
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.first_ballots import FirstBallots
 from kvstore.cluster.transactions.history_transaction import HistoryTransaction
 from kvstore.cluster.transactions.outcomes import (
     RECORD_NEEDS_SPACE,
     NotYetSupported,
+    PendingTransaction,
     TransactionOutcome,
     TransactionRequest,
     TxnCompleted,
-    TxnKeyReused,
     in_partition_of,
 )
 from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY, LockStrategy, LockStrategyChooser
 from kvstore.cluster.transactions.steps import RESOLVE_TIMEOUT_S, RETRY_DELAY_S, StepRunner
-from kvstore.cluster.transactions.write_batcher import (
-    BatchTransaction,
-    IdempotentWriteBatcher,
-    PendingTransaction,
-    can_be_batched,
-)
-from kvstore.storage.ballot import ballot_of
+from kvstore.cluster.transactions.write_batcher import WriteBatcher, can_be_batched
+from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.record import is_intent
 
 LOCKING_SHARE = 0.8
@@ -125,7 +119,7 @@ class TransactionService:
         self._running: set[int] = set()
         """The ids of the transaction attempts that this node is currently coordinating."""
         self._expiry_steps: list[tuple[bytes, TransactionStep]] = []
-        self._batcher = IdempotentWriteBatcher(services.tasks, self._run_batch)
+        self._batcher = WriteBatcher(services.tasks, self._run_batch, self._now_s)
         self._strategies = LockStrategyChooser()
         self._checker = IntentChecker(services)
         self._resolving = BytePool(transaction.GROUP_BYTES_MAX)
@@ -150,9 +144,8 @@ class TransactionService:
             return await self._run_single_operation(*request.operations[0], request.needed, deadline_s)
         pending = self._with_record(request, deadline_s)
         request.record_keys.append(pending.record_key)
-        outcome = (
-            await self._batcher.submit(pending) if can_be_batched(request, self._services.topology().majority) else None
-        )
+        may_share = can_be_batched(request, self._services.topology().majority)
+        outcome = await self._batcher.submit(pending) if may_share and not self.older_members(BATCH_PROTOCOL) else None
         return outcome or await self._run_with_retries(pending)
 
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
@@ -217,35 +210,30 @@ class TransactionService:
         assert not isinstance(outcome, WriteOk | ReadBackResult), outcome
         return outcome
 
-    async def _run_batch(self, batch: Sequence[PendingTransaction]) -> Sequence[TransactionOutcome | None]:
-        """Run several writes to one key, each with an idempotency key, as one transaction, and return their outcomes.
+    async def _run_batch(self, members: Sequence[PendingTransaction]) -> Sequence[TransactionOutcome | None]:
+        """Run several transactions as one, and return their outcomes. Implements write_batcher.RunBatch."""
+        if len(members) == 1:
+            return [await self._run_with_retries(members[0])]
+        batch = Batch(members, self._context.ballots.now_ms())
+        first = min(members, key=lambda member: member.deadline_s)
+        combined = self._with_new_record(batch.as_request(first.request.timeout_s), first.deadline_s)
+        for member in members:
+            member.request.record_keys.append(combined.record_key)
+        outcome = await self._run_with_retries(combined._replace(has_waited=True), batch)
+        positions = range(len(members))
+        if isinstance(outcome, TxnCompleted):
+            results = map(batch.results.get, positions)
+            return [result and TxnCompleted(result, outcome.replicas) for result in results]
+        if isinstance(outcome, Unknown):
+            return [replace(outcome, version=None) if position in batch.results else None for position in positions]
+        if not isinstance(outcome, NodeOverloaded):
+            return [None] * len(members)  # The failure may concern the keys of only some members.
+        if batch.with_record or self._now_s() >= _lock_deadline_s(combined):
+            return [None if position in batch.with_record else BUSY for position in positions]
+        return [outcome] * len(members)
 
-        The outcome is None for a write that was not applied and must be run on its own.
-        """
-        if len(batch) == 1:
-            return [await self._run_with_retries(batch[0])]
-        first = min(batch, key=lambda pending: pending.deadline_s)
-        combined = self._with_new_record(first.request, first.deadline_s)
-        for pending in batch:
-            pending.request.record_keys.append(combined.record_key)
-        if self._check_replicas(combined.request, combined.record_key) is not None:
-            return [None] * len(batch)
-        attempt, runner = self._new_attempt(combined, LockStrategy.AT_ONCE, is_first=True)
-        txn = BatchTransaction(batch, attempt, runner.propose, runner.check)
-        match await self._run_attempt(txn, combined, LockStrategy.AT_ONCE):
-            case TxnCompleted(TxnApplied(results), replicas):
-                return [TxnCompleted(TxnApplied([result]), replicas) for result in results]
-            case Unknown() as unknown:
-                return [unknown] * len(batch)
-            case TxnCompleted() | TxnKeyReused() | NotYetSupported() | InvalidFence():
-                return [None] * len(batch)
-            case ReplicasUnavailable() | NodeOverloaded() | NoDiskSpace() | PolicyViolation():
-                return [None] * len(batch)
-            case outcome:
-                assert_never(outcome)
-
-    async def _run_with_retries(self, pending: PendingTransaction) -> TransactionOutcome:
-        """Run attempts of one transaction until an attempt has no conflict or the time for locking runs out."""
+    async def _run_with_retries(self, pending: PendingTransaction, batch: Batch | None = None) -> TransactionOutcome:
+        """Run attempts of a transaction or a batch until one has no conflict or the time for locking runs out."""
         request = pending.request
         conflicts = 0
         unlocked_keys = request.read_only_keys()
@@ -257,12 +245,19 @@ class TransactionService:
             if (unavailable := self._check_replicas(request, pending.record_key)) is not None:
                 return unavailable
             attempt, runner = self._new_attempt(pending, strategy, is_first=not conflicts)
-            txn = (HistoryTransaction if request.history else transaction.Transaction)(
-                request, attempt, runner.propose, runner.check
-            )
+            txn: transaction.Transaction
+            if batch is None:
+                kind = HistoryTransaction if request.history else transaction.Transaction
+                txn = kind(request, attempt, runner.propose, runner.check)
+            else:
+                runner.claim_first_ballot = partial(self._claim_first_ballot, batch.created_ms)
+                txn = BatchTransaction(batch, request, attempt, runner.propose, runner.check)
             check_locally = None if conflicts else partial(runner.check_locally, pending.record_key)
             outcome = await self._run_attempt(txn, pending, strategy, unlocked_keys, check_locally)
-            if outcome != BUSY:
+            if isinstance(outcome, ReplicasUnavailable) and (conflicts or pending.has_waited):
+                is_late = self._now_s() >= _lock_deadline_s(pending)
+                return BUSY if is_late and self._are_all_members_up() else outcome
+            if outcome != BUSY or (batch is not None and batch.with_record):
                 return outcome
             if strategy is not LockStrategy.AT_ONCE:
                 await asyncio.sleep(RETRY_DELAY_S * self._context.random.random())
@@ -270,6 +265,12 @@ class TransactionService:
             if txn.has_outdated_read or conflicts >= UNLOCKED_TRIES:
                 unlocked_keys = set()
         return BUSY
+
+    def _are_all_members_up(self) -> bool:
+        return all(map(self._context.transport.is_alive, self._services.topology().by_node_id))
+
+    def _claim_first_ballot(self, created_ms: Mapping[bytes, int], key: bytes) -> int:
+        return self._first_ballots.claim(key, created_ms[key]) if created_ms.get(key) else NONE
 
     def _can_use_priority(self, request: TransactionRequest) -> bool:
         """Return True if the lock that gives one transaction priority is reachable and all members support it.
@@ -285,7 +286,7 @@ class TransactionService:
         self, pending: PendingTransaction, strategy: LockStrategy, *, is_first: bool
     ) -> tuple[TxnAttempt, StepRunner]:
         """Create an attempt, and make sure that the commit of a transaction's first attempt takes only one round."""
-        request, record_key, deadline_s, created_ms = pending
+        request, record_key, deadline_s, created_ms, _ = pending
         context = self._context
         number = context.random.getrandbits(63) & ~1 | (strategy is LockStrategy.WITH_PRIORITY)
         began_ms = max(context.ballots.latest_ms(), created_ms)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.expiry import is_expired, needs_read_back
@@ -66,6 +68,8 @@ class StepRunner:
         """The number of replicas that must have each committed value."""
         self.first_ballot = NONE
         """The ballot under which the commit needs no prepare, or NONE (first_ballots.py)."""
+        self.claim_first_ballot: Callable[[bytes], int] = lambda _: NONE
+        """Returns the ballot under which the idempotency record of a batch's member needs no prepare, or NONE."""
 
     async def propose(self, steps: Steps) -> list[ChangeOutcome]:
         """Run the steps of one phase concurrently, and return their outcomes in order.
@@ -157,6 +161,8 @@ class StepRunner:
                 timeout_s = batch.deadline_s - self._context.clock.monotonic_s()
                 request = ReadRequest(key, Level.STRONG, self._majority, timeout_s)
                 self._coordinator.reader.begin_read(request, partial(self._on_read, batch, index), waits=step.waits)
+            elif type(step) is WriteIntent and (ballot := self.claim_first_ballot(key)):
+                self._coordinator.submit(replace(batch, first_ballot=ballot), (index,))
             else:
                 self._coordinator.submit(batch, (index,))
 

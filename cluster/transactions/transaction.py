@@ -258,11 +258,15 @@ class Transaction:
             return failed
         if intent.attempt != self.attempt:
             return BUSY
-        assert outcome.record is not None
         self.intents[key] = intent.version
-        self._held[key] = ReadBackResult(outcome.record.without_value(), outcome.replicas)
-        self._locked_bytes += len(outcome.record.value or b"")
+        self._hold(key, outcome)
         return self._evaluate(key, intent.before, intent.version)
+
+    def _hold(self, key: bytes, locked: ReadBackResult) -> None:
+        """Remember the intent that the confirm phase must find at a key."""
+        assert locked.record is not None
+        self._held[key] = ReadBackResult(locked.record.without_value(), locked.replicas)
+        self._locked_bytes += len(locked.record.value or b"")
 
     def _evaluate(self, key: bytes, record: Record | None, version: int) -> OperationFailed | None:
         """Compute and keep the results of the operations on a key. Fail if one does, or if they return too much."""

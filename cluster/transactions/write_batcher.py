@@ -1,193 +1,147 @@
-"""Combines writes that have idempotency keys and wait for the same key into one transaction, to keep hot keys fast.
+"""Queues the transactions of one coordinator that write the same keys, so that they share a run of the protocol.
 
-Each write has an idempotency record, an internal key that stores its outcome. The combined transaction locks the
-written key and all those records. Each record must be absent, and receives the outcome of its write. A retry therefore
-finds the same record as if its write had run alone. If the combined transaction hits any conflict or failure, each of
-its writes runs alone instead.
+A transaction starts at once if no other one here writes its keys. Otherwise it waits, and all that can start when a run
+ends form the next batch (batch_transaction.py). The queue affects only speed, because every run still locks its keys.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
-from kvstore.cluster.model.intents import (
-    BUSY,
-    OUTCOME_RETENTION_MS,
-    TxnApplied,
-    TxnAttempt,
-    TxnOutcome,
-    TxnRecord,
-    WriteIntent,
-)
-from kvstore.cluster.model.operations import (
-    AtomicOperation,
-    Evaluated,
-    OperationFailed,
-    OperationResult,
-    SetAction,
-    evaluate,
-)
-from kvstore.cluster.model.requests import Condition, ConditionKind, NodeOverloaded
+from kvstore.cluster.model.intents import BUSY
+from kvstore.cluster.model.requests import ConditionKind
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
-from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
-from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
-from kvstore.storage.ballot import NONE, node_id_of
-from kvstore.storage.record import Record
+from kvstore.cluster.transactions.outcomes import PendingTransaction, TransactionOutcome, TransactionRequest
 
-BATCH_WRITES_MAX = 64
-"""The maximum number of writes that are combined into one transaction."""
+MEMBERS_MAX = 64
+"""The maximum number of transactions in a batch. Each needs a version of its own below the version of an intent."""
+OPERATIONS_MAX = 16
+"""A transaction with more operations runs alone, so that a batch does not lock too many keys."""
 VALUE_BYTES_MAX = 16 * 1024
-"""A write with a larger value than this is never combined with other writes."""
+"""A transaction runs alone if its own values are larger than this, or if its keys are known to hold more."""
 TIMEOUT_S_MIN = 0.5
-"""A write with a shorter timeout than this is not batched with others, because a batch uses its earliest deadline."""
+"""A transaction with a shorter timeout than this runs alone, because a batch uses its earliest deadline."""
 WAITING_SHARE = 0.5
-"""The fraction of its timeout that a write may wait to be batched with other writes to the same key.
+"""The fraction of its timeout that a transaction may wait for a batch.
 
 After that it is rejected as overloaded, because its deadline would leave the whole batch too little time.
 """
-RECORD_ABSENT = Condition(ConditionKind.IF_ABSENT)
-
-
-class PendingTransaction(NamedTuple):
-    """A transaction request, the internal key that stores its outcome, and its deadline.
-
-    A request that is batched with others has exactly one operation.
-    """
-
-    request: TransactionRequest
-    record_key: bytes
-    deadline_s: float
-    created_ms: int = 0
-    """A Unix time before which no request can have used the record key, or 0 if that is not known."""
 
 
 def can_be_batched(request: TransactionRequest, majority: int) -> bool:
-    """Return True if a request may be batched with others: one small, unconditional write with an idempotency key.
-
-    The write must also have no fencing token, need only a majority of replicas, and have a long enough timeout.
-    """
-    (_, operation), *others = request.operations
-    is_plain = operation.writes and not (
-        others or request.history or operation.condition.kind or operation.fence or request.needed > majority
+    """Return True for a small transaction that writes, has no fencing token, and needs only a majority of replicas."""
+    operations = [operation for _, operation in request.operations]
+    if request.rejection or request.needed > majority or request.timeout_s < TIMEOUT_S_MIN:
+        return False
+    if len(operations) == 1 and operations[0].condition.kind == ConditionKind.IF_VERSION:
+        return False  # The primary lets the writers of such a key take turns (cas_queue.py).
+    sent_bytes = sum(len(getattr(operation.action, "value", None) or b"") for operation in operations)
+    return (
+        len(operations) <= OPERATIONS_MAX
+        and max(sent_bytes, sum(request.stored_sizes.values())) <= VALUE_BYTES_MAX
+        and any(operation.writes for operation in operations)
+        and not any(operation.fence for operation in operations)
     )
-    is_small = len(getattr(operation.action, "value", None) or b"") <= VALUE_BYTES_MAX
-    return request.idempotency_key is not None and is_plain and is_small and request.timeout_s >= TIMEOUT_S_MIN
-
-
-class BatchTransaction(Transaction):
-    """Runs one attempt for a batch of idempotent writes to one key. Its results are in the order of the writes."""
-
-    def __init__(
-        self, writes: Sequence[PendingTransaction], attempt: TxnAttempt, propose: Propose, check: Check
-    ) -> None:
-        operations = [write.request.operations[0] for write in writes]
-        super().__init__(
-            replace(writes[0].request, operations=operations, idempotency_key=None), attempt, propose, check
-        )
-        self._writes = writes
-
-    def _evaluate(self, key: bytes, record: Record | None, version: int) -> OperationFailed | None:
-        """Keep a locked key's record for confirm(), which evaluates each write with a version of its own."""
-        if record is None or not version:
-            return super()._evaluate(key, record, version)
-        self._before = record
-        self._version = version
-        return None
-
-    async def confirm(self) -> NodeOverloaded | None:
-        """Lock each batched write's idempotency record (the key that stores its outcome). Return BUSY on a conflict.
-
-        This replaces the usual check that a transaction's locks were not overwritten. No plain write ever goes to an
-        idempotency record, so these locks need no such check.
-        """
-        # Only the last version is ever stored. The earlier writes get the numbers just below it, whose node id bits are
-        # the highest node ids, which are assigned last.
-        below = self._version - node_id_of(self._version)
-        record = self._before
-        versions = [*range(below - len(self._writes) + 1, below), self._version]
-        if versions[0] <= record.version:
-            return BUSY
-        for index, ((_, operation), version) in enumerate(zip(self._request.operations, versions, strict=True)):
-            evaluated = evaluate([operation], record, version)
-            assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
-            record = evaluated.record
-            (self._results[index],) = evaluated.results
-        locks = list(map(self._record_intent, self._writes, self._results.values()))
-        for (record_key, _), outcome in zip(locks, await self._propose(locks), strict=True):
-            self.intents[record_key] = self._version_in(outcome)
-        return None if all(self.intents.values()) else BUSY
-
-    def _record_intent(self, write: PendingTransaction, result: OperationResult) -> tuple[bytes, WriteIntent]:
-        """Return the key of a write's idempotency record, and the request that stores the result there."""
-        idempotency_key = write.request.idempotency_key
-        began_ms = self.attempt.began_ms
-        assert idempotency_key is not None
-        txn_outcome = TxnOutcome(
-            self.attempt.number,
-            {},
-            idempotency_key.fingerprint,
-            TxnApplied([result]),
-            idempotency_key.versioned_fingerprint,
-        )
-        decided = TxnRecord(txn_outcome, kept_until_ms=began_ms + OUTCOME_RETENTION_MS).record(NONE)
-        operation = AtomicOperation(
-            SetAction(decided.value, decided.content_type), RECORD_ABSENT, ttl_ms=OUTCOME_RETENTION_MS, now_ms=began_ms
-        )
-        return write.record_key, WriteIntent(self.attempt, (operation,), holds_other_keys=True)
 
 
 RunBatch = Callable[[Sequence[PendingTransaction]], Awaitable[Sequence[TransactionOutcome | None]]]
-"""Runs a batch of writes and returns an outcome for each.
+"""Runs transactions together and returns an outcome for each.
 
-None means that the write was not applied and must run alone.
+After None or BUSY, the transaction was not applied. None means that it must run alone, and BUSY that it may try again.
 """
-_Waiting = dict["asyncio.Future[TransactionOutcome | None]", PendingTransaction]
 
 
-class IdempotentWriteBatcher:
-    """Batches idempotent writes by key. Writes that arrive while a batch for their key runs form the next batch."""
+class _Member(NamedTuple):
+    pending: PendingTransaction
+    keys: frozenset[bytes]
+    """The keys that it writes, including its record, so that two attempts of one request never share a batch."""
+    outcome: asyncio.Future[TransactionOutcome | None]
 
-    def __init__(self, tasks: Tasks, run_batch: RunBatch) -> None:
+
+class WriteBatcher:
+    """Starts the transactions of each key in the order of their arrival, as many at a time as a batch can hold."""
+
+    def __init__(self, tasks: Tasks, run_batch: RunBatch, now_s: Callable[[], float]) -> None:
         self._tasks = tasks
         self._run_batch = run_batch
-        self._waiting: dict[bytes, _Waiting] = {}
+        self._now_s = now_s
+        self._running_keys: set[bytes] = set()
+        self._waiting: dict[object, _Member] = {}
+        self._waiting_keys = Counter[bytes]()
 
-    async def submit(self, write: PendingTransaction) -> TransactionOutcome | None:
-        """Run a write in the next batch for its key. Return None if the write was not applied and must run alone."""
+    async def submit(self, pending: PendingTransaction) -> TransactionOutcome | None:
+        """Run a transaction in the next batch for its keys. Return None if it was not applied and must run alone."""
         loop = asyncio.get_running_loop()
-        key = write.request.operations[0][0]
-        if key not in self._waiting:
-            self._waiting[key] = {}
-            self._tasks.spawn(self._run_batches(key), "write in groups")
-        waiting = self._waiting[key]
-        future = asyncio.Future[TransactionOutcome | None]()
-        waiting[future] = write
-
-        def give_up() -> None:
-            if waiting.pop(future, None) is not None:
-                set_result_once(future, BUSY)
-
-        timer = loop.call_later(WAITING_SHARE * write.request.timeout_s, give_up)
-        try:
-            return await future
-        finally:
-            timer.cancel()
-
-    async def _run_batches(self, key: bytes) -> None:
-        waiting = self._waiting[key]
-        while waiting:
-            # Of several retries of one request, only one joins this batch. The others wait for a later batch.
-            by_record_key = {write.record_key: future for future, write in list(waiting.items())[:BATCH_WRITES_MAX]}
-            batch = {future: waiting.pop(future) for future in by_record_key.values()}
+        request = pending.request
+        keys = frozenset([pending.record_key, *(key for key, operation in request.operations if operation.writes)])
+        until_s = pending.deadline_s - (1 - WAITING_SHARE) * request.timeout_s
+        while True:
+            member = _Member(pending, keys, loop.create_future())
+            timer = None
+            if keys.isdisjoint(self._running_keys) and self._waiting_keys.keys().isdisjoint(keys):
+                self._start([member])
+            else:
+                self._waiting[member.outcome] = member._replace(pending=pending._replace(has_waited=True))
+                self._waiting_keys.update(keys)
+                timer = loop.call_later(until_s - self._now_s(), self._give_up, member)
             try:
-                for future, outcome in zip(batch, await self._run_batch(list(batch.values())), strict=True):
-                    set_result_once(future, outcome)
-            except Exception as error:
-                for future in batch:
-                    if not future.done():
-                        future.set_exception(error)
-        del self._waiting[key]
+                outcome = await member.outcome
+            finally:
+                if timer is not None:
+                    timer.cancel()
+                    self._give_up(member)  # The caller may have been cancelled.
+            if outcome != BUSY or self._now_s() >= until_s:
+                return outcome
+
+    def _give_up(self, member: _Member) -> None:
+        if member.outcome in self._waiting:
+            self._remove(member)
+            set_result_once(member.outcome, BUSY)
+            if any(key in self._waiting_keys for key in member.keys - self._running_keys):
+                self._start_waiting()
+
+    def _remove(self, member: _Member) -> None:
+        del self._waiting[member.outcome]
+        for key in member.keys:
+            self._waiting_keys[key] -= 1
+            if not self._waiting_keys[key]:
+                del self._waiting_keys[key]
+
+    def _start_waiting(self) -> None:
+        """Start the transactions whose keys are neither in use nor wanted by an earlier one that has to wait."""
+        while True:
+            blocked = set(self._running_keys)
+            batch: list[_Member] = []
+            for member in self._waiting.values():
+                if not member.keys.isdisjoint(blocked):
+                    blocked |= member.keys
+                    continue
+                blocked.add(member.pending.record_key)
+                batch.append(member)
+                if len(batch) == MEMBERS_MAX:
+                    break
+            if not batch:
+                return
+            for member in batch:
+                self._remove(member)
+            self._start(batch)
+
+    def _start(self, batch: Sequence[_Member]) -> None:
+        keys = {key for member in batch for key in member.keys}
+        self._running_keys |= keys
+        self._tasks.spawn(self._run(batch, keys), "run a batch of transactions")
+
+    async def _run(self, batch: Sequence[_Member], keys: set[bytes]) -> None:
+        try:
+            for member, outcome in zip(batch, await self._run_batch([each.pending for each in batch]), strict=True):
+                set_result_once(member.outcome, outcome)
+        except Exception as error:
+            for member in batch:
+                if not member.outcome.done():
+                    member.outcome.set_exception(error)
+        self._running_keys -= keys
+        if not self._waiting_keys.keys().isdisjoint(keys):
+            self._start_waiting()
