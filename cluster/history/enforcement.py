@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.writing.key_queue import RETRY_AFTER_S
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
@@ -25,10 +26,12 @@ from kvstore.cluster.model.operations import (
 )
 from kvstore.cluster.model.requests import (
     Conflict,
+    NodeOverloaded,
     PolicyViolation,
     ReadOk,
     ReadRequest,
     ReplicasUnavailable,
+    TimedOut,
     Unknown,
     WriteOk,
     WriteOutcome,
@@ -45,6 +48,7 @@ from kvstore.cluster.transactions.outcomes import (
     TxnIdempotencyKey,
     TxnKeyReused,
 )
+from kvstore.cluster.transactions.steps import are_all_members_up
 from kvstore.storage.request_log import RequestId
 
 GROUP_KEYS_MAX = 32
@@ -202,6 +206,8 @@ class PolicyEnforcer:
             deadline_s = self._now_s() + request.timeout_s
             found = await self._coordinator.read(ReadRequest(key, Level.STRONG, request.needed, request.timeout_s / 2))
             request = replace(request, timeout_s=deadline_s - self._now_s())
+            if isinstance(found, NodeOverloaded | TimedOut) and are_all_members_up(self._services):
+                return NodeOverloaded(RETRY_AFTER_S)  # The read has waited behind other writes of the key.
             if not isinstance(found, ReadOk):
                 return ReplicasUnavailable(request.needed, 0, ())
             if (logged := retries.logged_outcome(found.record, request_id, found.replicas)) is not None:

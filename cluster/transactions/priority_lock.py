@@ -25,6 +25,8 @@ IN_ORDER_KEYS_MAX = 12
 A larger transaction takes the cluster-wide priority lock instead, whose holder may wait for all its keys at once. That
 is faster, even though unrelated transactions share that lock.
 """
+BATCH_IN_ORDER_KEYS_MAX = 3
+"""The same limit for a batch. It is lower, because each further round delays all the members."""
 IN_ORDER_TRIES = 3
 """How often a multi-key transaction tries to lock its keys one by one before it takes the priority lock.
 
@@ -52,9 +54,9 @@ class LockStrategyChooser:
     def __init__(self) -> None:
         self._contested: list[Set[bytes]] = []
 
-    def choose(self, keys: Set[bytes], conflicts: int) -> LockStrategy:
+    def choose(self, keys: Set[bytes], conflicts: int, *, is_batch: bool = False) -> LockStrategy:
         """Return the strategy for the next attempt to lock `keys`, after `conflicts` attempts have failed."""
-        if len(keys) > IN_ORDER_KEYS_MAX:
+        if len(keys) > (BATCH_IN_ORDER_KEYS_MAX if is_batch else IN_ORDER_KEYS_MAX):
             is_uncontended = not conflicts and all(keys.isdisjoint(others) for others in self._contested)
             return LockStrategy.AT_ONCE if is_uncontended else LockStrategy.WITH_PRIORITY
         if not conflicts:

@@ -71,7 +71,7 @@ from kvstore.cluster.transactions.outcomes import (
     in_partition_of,
 )
 from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY, LockStrategy, LockStrategyChooser
-from kvstore.cluster.transactions.steps import RESOLVE_TIMEOUT_S, RETRY_DELAY_S, StepRunner
+from kvstore.cluster.transactions.steps import RESOLVE_TIMEOUT_S, RETRY_DELAY_S, StepRunner, are_all_members_up
 from kvstore.cluster.transactions.write_batcher import WriteBatcher, can_be_batched
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.record import is_intent
@@ -239,7 +239,7 @@ class TransactionService:
         unlocked_keys = request.read_only_keys()
         while self._now_s() < _lock_deadline_s(pending):
             locked_keys = {key for key, _ in request.operations} - unlocked_keys
-            strategy = self._strategies.choose(locked_keys, conflicts)
+            strategy = self._strategies.choose(locked_keys, conflicts, is_batch=batch is not None)
             if strategy is LockStrategy.WITH_PRIORITY and not self._can_use_priority(request):
                 strategy = LockStrategy.IN_ORDER if conflicts else LockStrategy.AT_ONCE
             if (unavailable := self._check_replicas(request, pending.record_key)) is not None:
@@ -256,7 +256,7 @@ class TransactionService:
             outcome = await self._run_attempt(txn, pending, strategy, unlocked_keys, check_locally)
             if isinstance(outcome, ReplicasUnavailable) and (conflicts or pending.has_waited):
                 is_late = self._now_s() >= _lock_deadline_s(pending)
-                return BUSY if is_late and self._are_all_members_up() else outcome
+                return BUSY if is_late and are_all_members_up(self._services) else outcome
             if outcome != BUSY or (batch is not None and batch.with_record):
                 return outcome
             if strategy is not LockStrategy.AT_ONCE:
@@ -265,9 +265,6 @@ class TransactionService:
             if txn.has_outdated_read or conflicts >= UNLOCKED_TRIES:
                 unlocked_keys = set()
         return BUSY
-
-    def _are_all_members_up(self) -> bool:
-        return all(map(self._context.transport.is_alive, self._services.topology().by_node_id))
 
     def _claim_first_ballot(self, created_ms: Mapping[bytes, int], key: bytes) -> int:
         return self._first_ballots.claim(key, created_ms[key]) if created_ms.get(key) else NONE

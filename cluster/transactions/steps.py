@@ -191,5 +191,10 @@ class _Phase:
             set_result_once(self.finished, self._outcomes)
 
 
+def are_all_members_up(services: NodeServices) -> bool:
+    """Return True if no member seems to be down, so that a timeout behind other writes means overload."""
+    return all(map(services.context.transport.is_alive, services.topology().by_node_id.keys() - {services.node_id}))
+
+
 def _ignore(outcomes: object) -> None:
     pass

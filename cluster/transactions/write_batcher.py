@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence, Set
 from typing import NamedTuple
 
+from kvstore.cluster.coordination.writing.key_queue import RETRY_AFTER_S
 from kvstore.cluster.model.intents import BUSY
-from kvstore.cluster.model.requests import ConditionKind
+from kvstore.cluster.model.requests import ConditionKind, NodeOverloaded
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.cluster.transactions.outcomes import PendingTransaction, TransactionOutcome, TransactionRequest
 
@@ -74,32 +75,38 @@ class WriteBatcher:
 
     async def submit(self, pending: PendingTransaction) -> TransactionOutcome | None:
         """Run a transaction in the next batch for its keys. Return None if it was not applied and must run alone."""
-        loop = asyncio.get_running_loop()
         request = pending.request
         keys = frozenset([pending.record_key, *(key for key, operation in request.operations if operation.writes)])
         until_s = pending.deadline_s - (1 - WAITING_SHARE) * request.timeout_s
-        while True:
-            member = _Member(pending, keys, loop.create_future())
-            timer = None
-            if keys.isdisjoint(self._running_keys) and self._waiting_keys.keys().isdisjoint(keys):
-                self._start([member])
-            else:
-                self._waiting[member.outcome] = member._replace(pending=pending._replace(has_waited=True))
-                self._waiting_keys.update(keys)
-                timer = loop.call_later(until_s - self._now_s(), self._give_up, member)
-            try:
-                outcome = await member.outcome
-            finally:
-                if timer is not None:
-                    timer.cancel()
-                    self._give_up(member)  # The caller may have been cancelled.
+        while not (keys.isdisjoint(self._running_keys) and self._waiting_keys.keys().isdisjoint(keys)):
+            pending = pending._replace(has_waited=True)
+            outcome = await self._wait_for_batch(pending, keys, until_s)
             if outcome != BUSY or self._now_s() >= until_s:
                 return outcome
+        self._running_keys |= keys
+        try:
+            return (await self._run_batch([pending]))[0]
+        finally:
+            self._release(keys)
+
+    async def _wait_for_batch(
+        self, pending: PendingTransaction, keys: frozenset[bytes], until_s: float
+    ) -> TransactionOutcome | None:
+        loop = asyncio.get_running_loop()
+        member = _Member(pending, keys, loop.create_future())
+        self._waiting[member.outcome] = member
+        self._waiting_keys.update(keys)
+        timer = loop.call_later(until_s - self._now_s(), self._give_up, member)
+        try:
+            return await member.outcome
+        finally:
+            timer.cancel()
+            self._give_up(member)  # The caller may have been cancelled.
 
     def _give_up(self, member: _Member) -> None:
         if member.outcome in self._waiting:
             self._remove(member)
-            set_result_once(member.outcome, BUSY)
+            set_result_once(member.outcome, NodeOverloaded(RETRY_AFTER_S))
             if any(key in self._waiting_keys for key in member.keys - self._running_keys):
                 self._start_waiting()
 
@@ -127,12 +134,9 @@ class WriteBatcher:
                 return
             for member in batch:
                 self._remove(member)
-            self._start(batch)
-
-    def _start(self, batch: Sequence[_Member]) -> None:
-        keys = {key for member in batch for key in member.keys}
-        self._running_keys |= keys
-        self._tasks.spawn(self._run(batch, keys), "run a batch of transactions")
+            keys = {key for member in batch for key in member.keys}
+            self._running_keys |= keys
+            self._tasks.spawn(self._run(batch, keys), "run a batch of transactions")
 
     async def _run(self, batch: Sequence[_Member], keys: set[bytes]) -> None:
         try:
@@ -142,6 +146,9 @@ class WriteBatcher:
             for member in batch:
                 if not member.outcome.done():
                     member.outcome.set_exception(error)
+        self._release(keys)
+
+    def _release(self, keys: Set[bytes]) -> None:
         self._running_keys -= keys
         if not self._waiting_keys.keys().isdisjoint(keys):
             self._start_waiting()

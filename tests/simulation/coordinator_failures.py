@@ -10,10 +10,12 @@ from unittest.mock import patch
 
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.model.intents import TransactionStep, TxnApplied, WriteIntent
+from kvstore.cluster.model.operations import AddAction, AtomicOperation
+from kvstore.cluster.transactions.write_batcher import OPERATIONS_MAX
 from tests.simulation.history import Violation
 from tests.simulation.machine import Machine
 from tests.simulation.options import SimulationOptions
-from tests.simulation.transaction_checks import SNAPSHOT
+from tests.simulation.transaction_checks import ACCOUNTS, SNAPSHOT
 from tests.simulation.transaction_clients import TransactionClient
 from tests.simulation.world import SimulatedWorld
 
@@ -29,7 +31,7 @@ END_S = 60.0
 
 
 async def fail_coordinator(
-    world: SimulatedWorld, machine: Machine, failure: str, step: int, transfers: int = 1
+    world: SimulatedWorld, machine: Machine, failure: str, step: int, transfers: int = 1, *, is_batch: bool = False
 ) -> asyncio.Future[Any]:
     """Start transfers on the machine, and make it fail after `step` proposals. Return a future of the responses."""
     await world.wait_until(lambda: not world.member_activity(), END_S, "all members are healthy and idle")
@@ -47,7 +49,11 @@ async def fail_coordinator(
             submit(batch, indexes, *rejected_by)
 
     coordinator.submit = submit_or_delay
-    responses = asyncio.gather(*(client.execute(machine.host, client.new_transfer(1)) for _ in range(transfers)))
+    # Transfers with too many operations for a batch wait at the primaries instead of at their coordinator.
+    padding = [] if is_batch or transfers == 1 else [(ACCOUNTS[0], AtomicOperation(AddAction("0")))] * OPERATIONS_MAX
+    responses = asyncio.gather(
+        *(client.execute(machine.host, [*padding, *client.new_transfer(1)]) for _ in range(transfers))
+    )
     await reached.wait()
     await asyncio.sleep(STEP_DELAY_S)
     coordinator.submit = submit
@@ -61,12 +67,12 @@ async def fail_coordinator(
 
 
 async def check_failures_do_not_block(
-    world: SimulatedWorld, failure: str, steps: range = range(1, STEPS), transfers: int = 1
+    world: SimulatedWorld, failure: str, steps: range = range(1, STEPS), transfers: int = 1, *, is_batch: bool = False
 ) -> None:
     """Fail a coordinator at each step, and check that another client can read all its keys soon afterwards."""
     other = TransactionClient(world, "other", 0)
     for step in steps:
-        responses = await fail_coordinator(world, world.machines[step % 3], failure, step, transfers)
+        responses = await fail_coordinator(world, world.machines[step % 3], failure, step, transfers, is_batch=is_batch)
         began_s = world.loop.time()
         result = await other.execute((step + 1) % 3, SNAPSHOT)
         if (took_s := world.loop.time() - began_s) > BLOCKED_S_MAX or not isinstance(result, TxnApplied):

@@ -57,6 +57,9 @@ class HistoryClient(SimulatedClient):
                 await self.plan(WALL_START_MS + int(self.loop.time() * 1000) - age_ms, options.timeout_s)
             elif roll < 0.4:
                 await self.change_in_a_batch(draw_values(random, KEYS, self._new_value))
+            elif roll < 0.5:  # These changes share a run.
+                host = self.node()
+                await asyncio.gather(*(self.change(draw_values(random, KEYS, self._new_value), host) for _ in range(4)))
             else:
                 await self.change(draw_values(random, KEYS, self._new_value))
 
@@ -82,9 +85,10 @@ class HistoryClient(SimulatedClient):
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
-    async def change(self, values: Values) -> None:
+    async def change(self, values: Values, host: int | None = None) -> None:
         """Change one key with a write that may be retried, or several with a transaction whose condition may fail."""
         timeout_s = self.options.timeout_s
+        host = self.node() if host is None else host
         call = self._begin(OperationKind.CHANGE, PREFIX, value=values)
         if len(values) > 1:
             condition = Condition(ConditionKind.IF_ABSENT) if self.random.random() < 0.1 else ALWAYS
@@ -93,15 +97,15 @@ class HistoryClient(SimulatedClient):
                 for key, value in values.items()
             ]
             request = TransactionRequest(operations, majority(self.n), timeout_s)
-            outcome = await self.call(self.node(), lambda node: node.transact(request), timeout_s)
+            outcome = await self.call(host, lambda node: node.transact(request), timeout_s)
         else:
             (write,) = self._writes(values)
             if self.random.random() < self.options.request_ids:
                 outcome = await self.call_with_retries(
-                    self.node(), lambda node, request_id: node.write(replace(write, request_id=request_id))
+                    host, lambda node, request_id: node.write(replace(write, request_id=request_id))
                 )
             else:
-                outcome = await self.call(self.node(), lambda node: node.write(write), timeout_s)
+                outcome = await self.call(host, lambda node: node.write(write), timeout_s)
         self._end_change(call, values, outcome)
 
     async def change_in_a_batch(self, values: Values) -> None:

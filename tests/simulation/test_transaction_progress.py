@@ -47,6 +47,12 @@ def test_priority_lock_of_failed_coordinator_blocks_other_clients_only_briefly(f
     )
 
 
+@pytest.mark.parametrize("failure", quick_first(1, FAILURE_KINDS))
+def test_batch_of_failed_coordinator_blocks_other_clients_only_briefly(failure: str) -> None:
+    script = partial(check_failures_do_not_block, failure=failure, steps=range(9, 30, 4), transfers=6, is_batch=True)
+    run_seed(0, replace(QUIET, idempotency_keys=1.0), script=script)
+
+
 def test_large_and_small_transactions_on_the_same_keys_all_complete() -> None:
     keys = [b"wide/%d" % number for number in range(60)]
     add = AtomicOperation(AddAction("1"))

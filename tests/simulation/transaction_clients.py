@@ -217,8 +217,10 @@ class TransactionClient(SimulatedClient):
     # -- accounts and logs -------------------------------------------------------------------------------------
 
     async def transfer(self, process: str) -> None:
-        """Transfer a random amount between two accounts."""
-        await self.execute(self.node(), self.new_transfer(self.random.randint(1, OVERDRAFT)))
+        """Transfer a random amount between two accounts, sometimes several times at once so that a batch forms."""
+        host = self.node()
+        amounts = [self.random.randint(1, OVERDRAFT) for _ in range(self.random.choice((1, 1, 4)))]
+        await asyncio.gather(*(self.execute(host, self.new_transfer(amount)) for amount in amounts))
 
     def new_transfer(self, amount: int) -> KeyedOperations:
         """Return the operations that move `amount` between two random accounts and append a line to a log."""

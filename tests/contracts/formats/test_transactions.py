@@ -89,6 +89,11 @@ def test_pinned_protocol_13_commit_that_awaits_confirmation_is_decoded() -> None
     assert step == intents.CommitOrAbort(ATTEMPT, None, (intents.Unconfirmed({b"k": 3}, epoch=4), outcome))
 
 
+def test_pinned_protocol_16_step_that_completes_an_intent_is_decoded() -> None:
+    encoded = bytes.fromhex("970594c4017201020390c2c200990303c2c4036e6577a17400c0c0c0")
+    assert msgpack.decode(encoded, type=intents.WriteIntent) == intents.WriteIntent(ATTEMPT, (), after=NEW)
+
+
 def test_pinned_intent_and_transaction_record_are_decoded() -> None:
     intent = bytes.fromhex("9494c4017201020303970201c2c4036f6c64a17400c0970303c2c4036e6577a17400c0")
     txn_record = bytes.fromhex("94940181c4016b03c401669201919607010203970201c2c4036f6c64a17400c091a26e31910405c3")

@@ -5,9 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.model.intents import BUSY, CommitOrAbort, ResolveIntent, TxnAttempt, TxnRecord, visible_record
+from kvstore.cluster.model.intents import (
+    BUSY,
+    CommitOrAbort,
+    ResolveIntent,
+    TxnAttempt,
+    TxnRecord,
+    WriteIntent,
+    visible_record,
+)
 from kvstore.cluster.model.requests import ALWAYS
-from kvstore.cluster.transactions import transaction, write_batcher
+from kvstore.cluster.transactions import batch_transaction, transaction
+from kvstore.cluster.transactions.batch_transaction import BatchTransaction
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from kvstore.storage.record import Record
 from tests.simulation.protocol import first_ballot_model, transaction_model
@@ -18,6 +27,12 @@ from tests.support.tiers import with_seeds
 _original_record = TxnRecord.record
 _original_apply = CommitOrAbort.apply
 _original_confirm = Transaction.confirm
+_original_run_member = batch_transaction._run_member
+
+
+def _keep_writes_of_failed_member(operations: list, *state: dict) -> tuple:
+    result, _ = _original_run_member(operations, *state)
+    return result, _original_run_member(operations[: getattr(result, "index", None)], *state)[1]
 
 
 async def _confirm_nothing(self: Transaction) -> None:
@@ -65,7 +80,10 @@ MUTANTS = {
         lambda self, ballot: _original_record(replace(self, has_open_intents=False), ballot),
     ),
     "a late prepare counts as committed": (ResolveIntent, "commits", lambda self, intent: bool(self.committed)),
-    "a group goes over a verdict": (write_batcher, "RECORD_ABSENT", ALWAYS),
+    "a group goes over a verdict": (batch_transaction, "RECORD_ABSENT", ALWAYS),
+    "a batch is not confirmed": (BatchTransaction, "confirm", _confirm_nothing),
+    "a batch completes a duplicate of its intent": (WriteIntent, "completes", lambda self, intent: True),
+    "a failed member keeps its earlier writes": (batch_transaction, "_run_member", _keep_writes_of_failed_member),
     "a commit may come at any time": (CommitOrAbort, "is_too_late", lambda self, ballot: False),
     "an abort is not noted": (
         CommitOrAbort,

@@ -22,17 +22,23 @@ from kvstore.cluster.model.intents import (
     AllowExpiry,
     CommitOrAbort,
     TransactionStep,
+    TxnApplied,
     TxnAttempt,
     Unconfirmed,
     ignoring_read_lock,
     intent_of,
 )
-from kvstore.cluster.model.operations import AppendAction, AtomicOperation, GetAction
+from kvstore.cluster.model.operations import AppendAction, AtomicOperation, GetAction, OperationFailed
 from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions import transaction
-from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
-from kvstore.cluster.transactions.write_batcher import BatchTransaction, PendingTransaction
+from kvstore.cluster.transactions.batch_transaction import Batch, BatchTransaction
+from kvstore.cluster.transactions.outcomes import (
+    PendingTransaction,
+    TransactionRequest,
+    TxnCompleted,
+    TxnIdempotencyKey,
+)
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.storage.record import Record, is_intent
 
@@ -50,6 +56,9 @@ class ModelTransaction:
     sets: Sequence[bytes] = ()
     seen: Sequence[tuple[bytes, bytes]] = ()
     end: float = inf
+    expects_empty: bytes | None = None
+    """A key that must be empty, or else the call fails and writes nothing."""
+    has_failed: bool | None = None
 
 
 @coroutine
@@ -76,7 +85,7 @@ class TransactionModel:
         for label in (b"a", b"b", b"c")[: random.randint(1, 3)]:
             self.schedule(partial(self.transact, label))
         if random.random() < 0.3:
-            self.schedule(partial(self.write_batch, random.choice(KEYS)))
+            self.schedule(self.write_batch)
         for label in (b"P", b"Q")[: random.choice((0, 0, 2))]:
             self.schedule(partial(self.put, random.choice(KEYS), label))
         for _ in range(random.randrange(5)):
@@ -151,24 +160,38 @@ class TransactionModel:
         is_replica_current = self.random.random() < 0.9
         return is_replica_current and all(self.records[key].ballot == held for key, held in unconfirmed.ballots.items())
 
-    def write_batch(self, key: bytes) -> None:
-        """Run two appends as one batch transaction. Each append may also arrive as a transaction of its own."""
-        calls = [ModelTransaction(self.next_tick(), label, [key]) for label in (b"g", b"h")]
-        self.calls += calls
-        members = []
-        for call in calls:
-            request = TransactionRequest(
-                [(key, AtomicOperation(AppendAction(call.label, "", 99)))], 0, 1.0, TxnIdempotencyKey(call.label, b"")
-            )
-            members.append(PendingTransaction(request, call.label, 0))
-            if self.random.random() < 0.5:
-                attempt = TxnAttempt(call.label, self.next_tick(), 0, self.now_ms)
+    def write_batch(self) -> None:
+        """Run two transactions, which may fail, as one batch. Each may also arrive as a transaction of its own."""
+        random = self.random
+        keys = random.choice((KEYS, KEYS, KEYS[:1]))
+        calls, members = [], []
+        for label in (b"g", b"h"):
+            call = ModelTransaction(self.next_tick(), label, random.sample(keys, random.randint(1, len(keys))))
+            operations = [(key, AtomicOperation(GetAction())) for key in keys]
+            operations += [(key, AtomicOperation(AppendAction(label, "", 99))) for key in call.appends]
+            if random.random() < 0.3:
+                call.expects_empty = random.choice(keys)
+                first_write = len(keys) + (call.appends[0] != call.expects_empty)
+                operations.insert(first_write, (call.expects_empty, AtomicOperation(None, equals=b"")))
+            request = TransactionRequest(operations, 0, 1.0, TxnIdempotencyKey(label, b""))
+            calls.append(call)
+            members.append(PendingTransaction(request, label, 0))
+            if random.random() < 0.3:
+                attempt = TxnAttempt(label, self.next_tick(), 0, self.now_ms)
                 self.advance(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
+        self.calls += calls
+        batch = Batch(members, 0)
+        request = batch.as_request(1.0)
         attempt = TxnAttempt(b"group", self.next_tick(), 0, self.now_ms)
-        self.advance(self.coordinate(calls, BatchTransaction(members, attempt, propose, self.check)))
+        txn = BatchTransaction(batch, request, attempt, propose, self.check)
+        self.advance(self.coordinate(calls, txn, request.read_only_keys() if random.random() < 0.7 else set(), batch))
 
     async def coordinate(
-        self, calls: list[ModelTransaction], txn: transaction.Transaction, unlocked_keys: Set[bytes] = frozenset()
+        self,
+        calls: list[ModelTransaction],
+        txn: transaction.Transaction,
+        unlocked_keys: Set[bytes] = frozenset(),
+        batch: Batch | None = None,
     ) -> None:
         in_order, may_unlock_later = self.random.random() < 0.5, self.random.random() < 0.7
         outcome = await txn.run(
@@ -177,13 +200,12 @@ class TransactionModel:
             may_unlock_later=may_unlock_later,
             check_locally=self.check_locally,
         )
-        for call in calls if isinstance(outcome, TxnCompleted) else ():
-            seen = [
-                (key, result.returned_value.value)
-                for key, result in zip(KEYS, outcome.result.results, strict=False)
-                if result.returned_value
-            ]
-            call.seen = [*call.seen, *seen]
+        for position, call in enumerate(calls) if isinstance(outcome, TxnCompleted) else ():
+            result = batch.results[position] if batch else outcome.result
+            if isinstance(result, TxnApplied):
+                values = zip(KEYS, (each.returned_value for each in result.results), strict=False)
+                call.seen = [*call.seen, *((key, found.value) for key, found in values if found)]
+            call.has_failed = isinstance(result, OperationFailed)
             call.end = min(call.end, self.next_tick())
         if txn.must_finish:
             await txn.finish()
@@ -233,6 +255,11 @@ def has_serial_order(calls: Sequence[ModelTransaction]) -> bool:
             call = calls[index]
             if call.start < first_end and all(state[key] == value for key, value in call.seen):
                 written = {key: state[key] + call.label for key in call.appends} | dict.fromkeys(call.sets, call.label)
+                fails = bool(state.get(call.expects_empty))
+                if call.has_failed not in (None, fails):
+                    continue
+                if fails:
+                    written = {}
                 if search(remaining - {index}, tuple((state | written).values())):
                     return True
         return first_end == inf
