@@ -72,7 +72,8 @@ class HistoryTransaction(Transaction):
                 if head is None or head.value is None
                 else Condition(ConditionKind.IF_VERSION, head.version)
             )
-            self._prepared.append((_prepare(key, first, head and head.value, writes), first.recording, later))
+            prepared = _prepare(key, first, head.value if head else None, writes)
+            self._prepared.append((prepared, first.recording, later))
         return await self._lock_internal_keys(writes | self._finish() if is_last else writes)
 
     def _finish(self) -> Writes:

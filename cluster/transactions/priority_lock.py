@@ -26,7 +26,7 @@ A larger transaction takes the cluster-wide priority lock instead, whose holder 
 is faster, even though unrelated transactions share that lock.
 """
 BATCH_IN_ORDER_KEYS_MAX = 3
-"""The same limit for a batch. It is lower, because each further round delays all the members."""
+"""The most keys that a batch locks one by one. The limit is low, because each round delays all its transactions."""
 IN_ORDER_TRIES = 3
 """How often a multi-key transaction tries to lock its keys one by one before it takes the priority lock.
 

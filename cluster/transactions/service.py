@@ -223,7 +223,7 @@ class TransactionService:
         positions = range(len(members))
         if isinstance(outcome, TxnCompleted):
             results = map(batch.results.get, positions)
-            return [result and TxnCompleted(result, outcome.replicas) for result in results]
+            return [None if result is None else TxnCompleted(result, outcome.replicas) for result in results]
         if isinstance(outcome, Unknown):
             return [replace(outcome, version=None) if position in batch.results else None for position in positions]
         if not isinstance(outcome, NodeOverloaded):

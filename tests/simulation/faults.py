@@ -35,6 +35,7 @@ from kvstore.cluster.model.coverage import Coverage
 from kvstore.cluster.model.history import History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent
 from kvstore.cluster.model.outbox import Base
+from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.outbox import delivery
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.outbox.store import OutboxStore
@@ -516,6 +517,13 @@ MUTANTS = (
         lambda: [
             patch("kvstore.cluster.transactions.transaction.Transaction", mutant_patches.TransactionThatTrustsItsReads)
         ],
+        _TRANSACTIONS,
+    ),
+    Mutant(
+        "batch-ignores-records",
+        "A batch commits only if the idempotency records of its members are absent.",
+        "A retry that joins a batch is applied a second time.",
+        lambda: [patch("kvstore.cluster.transactions.batch_transaction.RECORD_ABSENT", ALWAYS)],
         _TRANSACTIONS,
     ),
     Mutant(
