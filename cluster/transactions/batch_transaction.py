@@ -127,7 +127,7 @@ class BatchTransaction(HistoryTransaction):
                 break
             for key in recorded:
                 assert history is not None
-                self._add_change(key, KeyChange(records[key], written[key], history))
+                self._changes.setdefault(key, []).append(KeyChange(records[key], written[key], history))
             batch.results[position] = result
             records |= written
             writers |= dict.fromkeys(written, position)

@@ -49,12 +49,8 @@ class HistoryTransaction(Transaction):
         if version and (recording := self._request.history) and key in recording.coverage:
             evaluated = evaluate(self._operations_on(key), record, version)
             assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
-            self._add_change(key, KeyChange(record, evaluated.record, recording))
+            self._changes[key] = [KeyChange(record, evaluated.record, recording)]
         return super()._evaluate(key, record, version)
-
-    def _add_change(self, key: bytes, change: KeyChange) -> None:
-        if change.after.value is not None or (change.before is not None and change.before.value is not None):
-            self._changes.setdefault(key, []).append(change)
 
     async def _after_round(self, *, is_last: bool) -> Obstacle | None:
         records = (record for first, *_ in self._changes.values() for record in (first.before, first.after) if record)
@@ -63,7 +59,7 @@ class HistoryTransaction(Transaction):
         changes, self._changes = self._changes, {}
         reads = await self._propose([(history_key(key), Observe(waits=True)) for key in changes]) if changes else ()
         writes: Writes = {}
-        for (key, (first, *later)), found in zip(changes.items(), reads, strict=True):
+        for (key, remaining), found in zip(changes.items(), reads, strict=True):
             if not isinstance(found, ReadBackResult):
                 return found if isinstance(found, Obstacle) else BUSY
             head = found.record
@@ -72,8 +68,10 @@ class HistoryTransaction(Transaction):
                 if head is None or head.value is None
                 else Condition(ConditionKind.IF_VERSION, head.version)
             )
-            prepared = _prepare(key, first, head.value if head else None, writes)
-            self._prepared.append((prepared, first.recording, later))
+            for index, change in enumerate(remaining):
+                if (prepared := _prepare(key, change, head.value if head else None, writes)) is not None:
+                    self._prepared.append((prepared, change.recording, remaining[index + 1 :]))
+                    break
         return await self._lock_internal_keys(writes | self._finish() if is_last else writes)
 
     def _finish(self) -> Writes:
@@ -87,8 +85,8 @@ class HistoryTransaction(Transaction):
             key = change.history.key
             writes |= self._add_entry(change, recording, time_ms)
             for each in later:
-                prepared = _prepare(key, each, writes[history_key(key)], writes)
-                writes |= self._add_entry(prepared, each.recording, max(time_ms, prepared.history.last_ms))
+                if (prepared := _prepare(key, each, writes[history_key(key)], writes)) is not None:
+                    writes |= self._add_entry(prepared, each.recording, max(time_ms, prepared.history.last_ms))
         return writes
 
     def _add_entry(self, change: PreparedChange, recording: Recording, time_ms: int) -> Writes:
@@ -116,9 +114,8 @@ class HistoryTransaction(Transaction):
         return None
 
 
-def _prepare(key: bytes, change: KeyChange, head: bytes | None, writes: Writes) -> PreparedChange:
-    """Return a change without its time, and add the writes of its large values to `writes`."""
+def _prepare(key: bytes, change: KeyChange, head: bytes | None, writes: Writes) -> PreparedChange | None:
+    """Return a change without its time, or None if it needs no entry. Add the writes of its large values to `writes`."""
     prepared, values = History.decode(key, head).prepare_change(change.before, change.after, change.recording.author)
-    assert prepared is not None
     writes |= values
     return prepared

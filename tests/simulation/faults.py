@@ -524,7 +524,7 @@ MUTANTS = (
         "A batch commits only if the idempotency records of its members are absent.",
         "A retry that joins a batch is applied a second time.",
         lambda: [patch("kvstore.cluster.transactions.batch_transaction.RECORD_ABSENT", ALWAYS)],
-        _TRANSACTIONS,
+        replace(_TRANSACTIONS, idempotency_keys=1.0),
     ),
     Mutant(
         "summaries-not-compared",

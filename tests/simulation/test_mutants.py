@@ -42,6 +42,7 @@ QUICK = (
     "listing-reads-current-records",
     "listing-skips-undecided-keys",
     "reads-not-confirmed",
+    "batch-ignores-records",
     "decision-forgotten",
     "late-prepare",
     "commit-after-abort",
