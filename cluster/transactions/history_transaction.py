@@ -115,7 +115,7 @@ class HistoryTransaction(Transaction):
 
 
 def _prepare(key: bytes, change: KeyChange, head: bytes | None, writes: Writes) -> PreparedChange | None:
-    """Return a change without its time, or None if it needs no entry. Add the writes of its large values to `writes`."""
+    """Return a change without its time, or None if it needs no entry. Add its large values to `writes`."""
     prepared, values = History.decode(key, head).prepare_change(change.before, change.after, change.recording.author)
     writes |= values
     return prepared
