@@ -1,5 +1,5 @@
-"""Computes the balance and overhead of clusters of 3 to 1,000 nodes, for docs/design/scale.md.
+"""The figures of docs/design/scale.md.
 
-No node is started. cost_model.py calls the nodes' own placement code and encoders, and __main__.py writes the tables
-and the plot.
+cost_model.py computes them with the nodes' own placement code, and __main__.py writes that table. real_nodes.py starts
+a large cluster.
 """

@@ -55,3 +55,12 @@ def test_local_stall_does_not_extend_the_timeout_of_a_message_read_after_it() ->
     detector.record_activity(1, now_s + 30.0)
     detector.discount_stall(30.0, now_s + 30.0)
     assert not detector.is_alive(1, now_s + 33.1)
+
+
+def test_peer_that_gets_every_second_heartbeat_may_be_silent_for_one_more_interval() -> None:
+    detector = FailureDetector()
+    detector.half_rate_peers = frozenset({1})
+    for beat in range(101):
+        detector.record_activity(1, 2 * HEARTBEAT_INTERVAL_S * beat)
+    assert not detector.is_quiet(1, 40.44)
+    assert (detector.is_alive(1, 40.79), detector.is_alive(1, 40.81)) == (True, False)
