@@ -23,7 +23,8 @@ from kvstore.errors import KvstoreError, Overloaded, ReadTimedOut
 __all__ = ["GET_JSON_TIMEOUT_S", "RELEASE_TIMEOUT_S", "AlreadyApplied", "Nodes", "Request", "rejects_idempotency_key"]
 
 REQUESTS_MAX = 128
-"""The most requests that one client has in progress, not counting waits for locks. More would only queue in the nodes.
+"""The most requests that one client has in progress for every three nodes, not counting waits for locks. More would
+only queue in the nodes.
 """
 QUEUE_POLL_S = 0.002
 """The shortest pause after which a blocking call that waits for a free slot looks again."""
@@ -62,7 +63,7 @@ class Nodes(NodePool):
         super().__init__(endpoints, credentials, routing=routing, retry=retry, source=source)
         self.stream = self.connections.stream
         self._blocking_requests: dict[RequestAttempts, None] = {}
-        """The requests of blocking calls, oldest first. Those after the first REQUESTS_MAX have to wait."""
+        """The requests of blocking calls, oldest first. Those after the first `_requests_max` have to wait."""
 
     async def __aenter__(self) -> Nodes:
         self.open()
@@ -74,7 +75,12 @@ class Nodes(NodePool):
     def open(self) -> None:
         """Prepare for requests on the running event loop. `async with` calls this method."""
         super().open()
-        self._concurrency_limit = asyncio.Semaphore(REQUESTS_MAX)
+        self._slots = self._requests_max
+        self._concurrency_limit = asyncio.Semaphore(self._slots)
+
+    @property
+    def _requests_max(self) -> int:
+        return REQUESTS_MAX * (len(self.node_endpoints) // 3 or 1)
 
     def _reset(self) -> None:
         super()._reset()
@@ -91,9 +97,9 @@ class Nodes(NodePool):
             requests = self._blocking_requests
             try:
                 requests[attempts] = None
-                must_queue = len(requests) > REQUESTS_MAX and not request.is_lease_update
+                must_queue = len(requests) > self._requests_max and not request.is_lease_update
                 if must_queue and not await self._wait_for_slot(requests, attempts):
-                    raise _too_many_requests_error(request, attempts)
+                    raise _too_many_requests_error(request, attempts, self._requests_max)
                 response = await attempts.run()
             except KvstoreError:
                 await self.finish_measuring(attempts.deadline_s)
@@ -110,24 +116,27 @@ class Nodes(NodePool):
             return await attempts.run()
         try:
             if self._concurrency_limit.locked():
+                while self._slots < self._requests_max:  # The client has found more nodes.
+                    self._slots += 1
+                    self._concurrency_limit.release()
                 async with timers.timeout_at(attempts.deadline_s):
                     await self._concurrency_limit.acquire()
             else:
                 await self._concurrency_limit.acquire()
         except TimeoutError:
-            raise _too_many_requests_error(request, attempts) from None
+            raise _too_many_requests_error(request, attempts, self._slots) from None
         try:
             return await attempts.run()
         finally:
             self._concurrency_limit.release()
 
     async def _wait_for_slot(self, requests: Iterable[RequestAttempts], attempts: RequestAttempts) -> bool:
-        """Wait until a blocking call's request is among the oldest REQUESTS_MAX. Return False at its deadline.
+        """Wait until a blocking call's request is among the oldest `_requests_max`. Return False at its deadline.
 
         The call polls, because no semaphore works for both threads and greenlets and also survives an interruption.
         """
         began_s = self.now_s()
-        while (ahead := list(requests).index(attempts) + 1 - REQUESTS_MAX) > 0:
+        while (ahead := list(requests).index(attempts) + 1 - self._requests_max) > 0:
             now_s = self.now_s()
             if now_s >= attempts.deadline_s:
                 return False
@@ -150,9 +159,9 @@ class Nodes(NodePool):
         return decode_response(response, NodeResponse.json, is_read=True)
 
 
-def _too_many_requests_error(request: Request, attempts: RequestAttempts) -> KvstoreError:
+def _too_many_requests_error(request: Request, attempts: RequestAttempts, limit: int) -> KvstoreError:
     detail = (
-        f"Timeout: this client already has {REQUESTS_MAX} requests in progress, and none of them finished in time. "
+        f"Timeout: this client already has {limit} requests in progress, and none of them finished in time. "
         "Nothing was sent. Make fewer concurrent calls, or use a longer timeout."
     )
     return attempts.unsent_error(ReadTimedOut(detail) if request.is_read else Overloaded(detail))

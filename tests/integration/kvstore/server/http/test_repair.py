@@ -10,8 +10,8 @@ from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import wait_until
 
 
-async def test_repair_finds_a_difference_and_names_the_unreachable_replica(node_with_one_peer_down: HttpNode) -> None:
-    node = node_with_one_peer_down
+async def test_repair_finds_a_difference_and_names_the_unreachable_replica(start_node) -> None:
+    node = await start_node(members=3, running=2, anti_entropy_interval_s=3_600.0)  # Only the request repairs.
     await node.store(b"k", b"only on n1")
     partition = partition_of(b"k", 64)
     response = await node.request("POST", f"/v1/repair?partition={partition}&timeout=3s")
