@@ -16,7 +16,7 @@ import asyncio
 import ssl
 import time
 from array import array
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, field
 from itertools import chain, cycle
 from typing import cast
@@ -66,6 +66,13 @@ class Latencies:
     def add(self, seconds: float) -> None:
         self._seconds.append(seconds)
         self._is_sorted = False
+
+    @classmethod
+    def combined(cls, parts: Iterable[Latencies]) -> Latencies:
+        result = cls()
+        result._seconds.extend(chain.from_iterable(part._seconds for part in parts))
+        result._is_sorted = False
+        return result
 
     def percentile_ms(self, share: float) -> float:
         """Return the nearest-rank percentile for a share from 0 to 1, in milliseconds. Return 0 without samples."""

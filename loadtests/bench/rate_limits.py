@@ -24,11 +24,12 @@ import uvloop
 from kvstore.api.paths import TOKENS
 from kvstore.tools.local.cluster import HOST
 from loadtests.bench import scripts
-from loadtests.bench.load_generator import Addresses, LoadStats, OpenLoopLoad, run_closed_loop
+from loadtests.bench.load_generator import Addresses, Latencies, LoadStats, OpenLoopLoad, run_closed_loop
 from loadtests.bench.scripts import BenchWorkload
 from loadtests.fresh_cluster import fresh_cluster
 
-ROUNDS = 2
+ROUNDS = 4
+"""The p99 is taken over all rounds of a case. In one round, it only shows whether the disk happened to stall."""
 WARM_UP_S = 1.5
 """The time before a measurement in which the limited token uses up its burst, and the node starts to delay it."""
 MEASURED_S = 2.5
@@ -81,7 +82,7 @@ def main(rate: int) -> None:
                 flood = pool.submit(_send, node, limited, factor and factor * rate, WARM_UP_S + MEASURED_S + 0.2)
                 _send(node, other, OTHER_PER_S, WARM_UP_S)
                 results[case].append((_send(node, other, OTHER_PER_S, MEASURED_S), flood.result()))
-    p99_ms = {case: statistics.mean(run.succeeded.percentile_ms(0.99) for run, _ in results[case]) for case in CASES}
+    p99_ms = {case: Latencies.combined(run.succeeded for run, _ in results[case]).percentile_ms(0.99) for case in CASES}
     print("| limited token | served per s | rejected per s | other token's p99 | ratio | other token's failures |")
     print("|---|---|---|---|---|---|")
     for case, runs in results.items():

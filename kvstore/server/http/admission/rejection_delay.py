@@ -144,6 +144,8 @@ class RejectionDelay:
         """Count a rejected request, and return the seconds by which its response should be delayed."""
         if now_s >= self._ends_s:
             self._close_window(now_s)
+        elif self._stage is _Stage.TRIAL and self._opened > OPENED_PER_S_MAX * WINDOW_S:
+            self._give_up(now_s)  # Every further connection would slow down the requests that the node serves.
         self._counts.rejections += 1
         return self.delay_s
 
@@ -158,6 +160,11 @@ class RejectionDelay:
         self._ineffective_windows = 0
 
     @property
+    def _opened(self) -> int:
+        """The number of connections that the node has accepted in the current measurement interval."""
+        return self._connections_opened() - self._opened_before
+
+    @property
     def _window_s(self) -> float:
         return TRIAL_WINDOW_S if self._stage is _Stage.TRIAL else max(WINDOW_S, self.delay_s)
 
@@ -169,7 +176,7 @@ class RejectionDelay:
         counts = self._counts
         self._counts = _WindowCounts()
         counts.seconds = now_s - self._ends_s + self._window_s
-        opened = self._connections_opened() - self._opened_before
+        opened = self._opened
         self._opened_before += opened
         if now_s - self._ends_s > STALE_S:
             self._backoff_s = BACKOFF_S

@@ -21,9 +21,14 @@ from kvstore.server.http.responses.problems import overloaded
 from kvstore.server.http.responses.receipts import rejection_receipt
 from kvstore.server.http.responses.response import PrebuiltResponse, Response
 
-RETRY_LATER_STATUSES = (429, 503)
+RATE_LIMITED_STATUS = 429
+RETRY_LATER_STATUSES = (RATE_LIMITED_STATUS, 503)
 CACHED_REJECTION_S = 0.2
 """How long a serialized rejection is reused. The time is short because the response includes the Date header."""
+HOLD_S = 0.01
+"""Cached 429 responses are collected for this long and sent together. Each would otherwise wake its client, and
+interrupt the requests of other tokens.
+"""
 DELAY_SHARE_MAX = 0.5
 """A rejection is delayed by at most this fraction of the request's `timeout`, so that it arrives before the
 deadline.
@@ -54,6 +59,7 @@ class RejectionSender:
         self._overload = service.overload
         self._is_every_request_logged = log_requests or service.audit is not None
         self._failed_attempts = FailedAttempts()
+        self._held: list[tuple[OnResponse, PrebuiltResponse]] = []
 
     def reject(self, context: RequestContext, error: Exception) -> None:
         """End a request with the error response for an exception."""
@@ -75,8 +81,19 @@ class RejectionSender:
         if now_s > cached.until_s or dispatcher.draining or not cached.rejects_again(now_s):
             return False
         self._metrics.count_request(request.method, "", cached.status, None)
-        on_response(PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts)))
+        response = PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts))
+        if cached.status != RATE_LIMITED_STATUS:
+            on_response(response)
+            return True
+        if not self._held:
+            asyncio.get_running_loop().call_later(HOLD_S, self._send_held)
+        self._held.append((on_response, response))
         return True
+
+    def _send_held(self) -> None:
+        held, self._held = self._held, []
+        for on_response, response in held:
+            on_response(response)
 
     def _reject_invalid_token(self, context: RequestContext, error: InvalidToken) -> None:
         """Send a 401 response, delayed if the client's address has recently sent several invalid access tokens."""
