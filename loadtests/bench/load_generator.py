@@ -16,7 +16,7 @@ import asyncio
 import ssl
 import time
 from array import array
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, cycle
 from typing import cast
@@ -56,9 +56,9 @@ def is_complete_response(buffer: bytes) -> bool:
 class Latencies:
     """Stores every latency sample, at eight bytes each, so that percentiles are exact."""
 
-    def __init__(self) -> None:
-        self._seconds = array("d")
-        self._is_sorted = True
+    def __init__(self, seconds: Iterable[float] = ()) -> None:
+        self._seconds = array("d", seconds)
+        self._is_sorted = False
 
     def __len__(self) -> int:
         return len(self._seconds)
@@ -67,12 +67,8 @@ class Latencies:
         self._seconds.append(seconds)
         self._is_sorted = False
 
-    @classmethod
-    def combined(cls, parts: Iterable[Latencies]) -> Latencies:
-        result = cls()
-        result._seconds.extend(chain.from_iterable(part._seconds for part in parts))
-        result._is_sorted = False
-        return result
+    def __iter__(self) -> Iterator[float]:
+        return iter(self._seconds)
 
     def percentile_ms(self, share: float) -> float:
         """Return the nearest-rank percentile for a share from 0 to 1, in milliseconds. Return 0 without samples."""

@@ -82,7 +82,8 @@ def main(rate: int) -> None:
                 flood = pool.submit(_send, node, limited, factor and factor * rate, WARM_UP_S + MEASURED_S + 0.2)
                 _send(node, other, OTHER_PER_S, WARM_UP_S)
                 results[case].append((_send(node, other, OTHER_PER_S, MEASURED_S), flood.result()))
-    p99_ms = {case: Latencies.combined(run.succeeded for run, _ in results[case]).percentile_ms(0.99) for case in CASES}
+    latencies = {case: Latencies(seconds for run, _ in results[case] for seconds in run.succeeded) for case in CASES}
+    p99_ms = {case: latencies[case].percentile_ms(0.99) for case in CASES}
     print("| limited token | served per s | rejected per s | other token's p99 | ratio | other token's failures |")
     print("|---|---|---|---|---|---|")
     for case, runs in results.items():

@@ -57,6 +57,9 @@ class JournalFlusher:
         self._turn = asyncio.Lock()
         """Lets only one of the tasks that need a flush queue a transaction at a time."""
         self._timer: asyncio.TimerHandle | None = None
+        self._last = journal.last
+        self._due_s = 0.0
+        """The time of the background flush, unless an entry after `_last` postpones it."""
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False
 
@@ -93,9 +96,15 @@ class JournalFlusher:
 
     def schedule_idle_flush(self) -> None:
         """Start a timer that flushes the journal unless a new entry arrives first. Call this after every commit."""
-        if self._timer is None and not self._is_stopped and not self._journal.is_empty:
-            after_s = (FLUSH_AFTER_BULK_S if len(self._journal) >= BULK_KEYS else FLUSH_AFTER_S) * self._journal.jitter
-            self._timer = asyncio.get_running_loop().call_later(after_s, self._flush_if_idle, self._journal.last)
+        if self._is_stopped or self._journal.is_empty:
+            return
+        loop = asyncio.get_running_loop()
+        if self._timer is None or self._journal.last != self._last:
+            self._last = self._journal.last
+            after_s = FLUSH_AFTER_BULK_S if len(self._journal) >= BULK_KEYS else FLUSH_AFTER_S
+            self._due_s = loop.time() + after_s * self._journal.jitter
+        if self._timer is None:
+            self._timer = loop.call_at(self._due_s, self._flush_if_idle, self._due_s)
 
     def stop(self) -> None:
         """Start no more background flushes. A flush that is already running ends when its next commit is rejected."""
@@ -103,12 +112,13 @@ class JournalFlusher:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _flush_if_idle(self, last: int) -> None:
-        self._timer = None
-        if self._journal.last != last:
-            self.schedule_idle_flush()
+    def _flush_if_idle(self, due_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        if self._due_s > due_s:
+            self._timer = loop.call_at(self._due_s, self._flush_if_idle, self._due_s)
         else:
-            self._task = asyncio.get_running_loop().create_task(self._flush_in_background())
+            self._timer = None
+            self._task = loop.create_task(self._flush_in_background())
 
     async def _flush_in_background(self) -> None:
         """Copy journalled writes to the records table a few rows at a time, as part of ordinary write transactions.

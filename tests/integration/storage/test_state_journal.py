@@ -307,11 +307,11 @@ async def test_scan_as_of_a_commit_flushes_only_if_that_commit_is_still_in_the_j
 async def test_idle_flush_is_skipped_while_new_entries_arrive(tmp_path: Path) -> None:
     engine = await open_engine(tmp_path)
     await engine.write(StorageBatch(MANY_STATES))
-    before = engine._journal.last
+    before_s = engine._flusher._due_s
     await engine.write(StorageBatch(MANY_STATES))
-    engine._flusher._flush_if_idle(before)
+    engine._flusher._flush_if_idle(before_s)
     assert engine._flusher._task is None
-    engine._flusher._flush_if_idle(engine._journal.last)
+    engine._flusher._flush_if_idle(engine._flusher._due_s)
     assert engine._flusher._task is not None
     await engine._flusher._task
     assert await count_table_rows(tmp_path) == len(MANY_STATES)
