@@ -16,6 +16,7 @@ from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import timeout_in_query
 from kvstore.server.http.pipeline.context import REQUEST_ID, OnResponse, RequestContext, RequestOwner
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT
+from kvstore.server.http.pipeline.paced_responses import WAIT_S_MAX, PacedResponses
 from kvstore.server.http.request_types import FastRequest
 from kvstore.server.http.responses.problems import overloaded
 from kvstore.server.http.responses.receipts import rejection_receipt
@@ -25,10 +26,6 @@ RATE_LIMITED_STATUS = 429
 RETRY_LATER_STATUSES = (RATE_LIMITED_STATUS, 503)
 CACHED_REJECTION_S = 0.2
 """How long a serialized rejection is reused. The time is short because the response includes the Date header."""
-HOLD_S = 0.01
-"""Cached 429 responses are collected for this long and sent together. Each would otherwise wake its client, and
-interrupt the requests of other tokens.
-"""
 DELAY_SHARE_MAX = 0.5
 """A rejection is delayed by at most this fraction of the request's `timeout`, so that it arrives before the
 deadline.
@@ -59,7 +56,7 @@ class RejectionSender:
         self._overload = service.overload
         self._is_every_request_logged = log_requests or service.audit is not None
         self._failed_attempts = FailedAttempts()
-        self._held: list[tuple[OnResponse, PrebuiltResponse]] = []
+        self._paced = PacedResponses(lambda: dispatcher.draining)
 
     def reject(self, context: RequestContext, error: Exception) -> None:
         """End a request with the error response for an exception."""
@@ -82,18 +79,13 @@ class RejectionSender:
             return False
         self._metrics.count_request(request.method, "", cached.status, None)
         response = PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts))
-        if cached.status != RATE_LIMITED_STATUS:
+        query = request.raw_path.partition("?")[2]
+        is_urgent = query and DELAY_SHARE_MAX * timeout_in_query(query) < WAIT_S_MAX
+        if cached.status == RATE_LIMITED_STATUS and not is_urgent:
+            self._paced.add(partial(on_response, response))
+        else:
             on_response(response)
-            return True
-        if not self._held:
-            asyncio.get_running_loop().call_later(HOLD_S, self._send_held)
-        self._held.append((on_response, response))
         return True
-
-    def _send_held(self) -> None:
-        held, self._held = self._held, []
-        for on_response, response in held:
-            on_response(response)
 
     def _reject_invalid_token(self, context: RequestContext, error: InvalidToken) -> None:
         """Send a 401 response, delayed if the client's address has recently sent several invalid access tokens."""
