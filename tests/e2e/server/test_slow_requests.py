@@ -166,7 +166,9 @@ def test_trace_of_a_multi_step_request_has_no_spans_of_other_requests(
         trace = clients["n1"].call("PUT", f"/v1/kv/{key}", b"v", headers).json()["trace"]
         rows = [row["what"] for row in trace["span"]["spans"]]
         assert "read from n1" not in rows
-        assert rows.count("forward from n1") >= 2  # One writes the intent, and one resolves it.
+        # One step writes the intent. Another stores the outcome, and is not forwarded if n1 is the record's primary.
+        assert "forward from n1" in rows
+        assert rows.count("forward from n1") >= 2 or "accept from n1" in rows
 
     with ThreadPoolExecutor() as pool:
         pool.submit(read_concurrently)
