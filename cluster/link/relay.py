@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from random import Random
 
 import structlog
@@ -24,7 +25,7 @@ import structlog
 from kvstore.cluster.link.frames import decode_reply, encode
 from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, OnReply
 from kvstore.cluster.link.transport import DirectTransport
-from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
+from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, SUSPECT_AFTER_INTERVALS
 from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.membership.links import LinkReports
 from kvstore.cluster.membership.topology import Topology
@@ -37,6 +38,8 @@ from kvstore.cluster.runtime.tasks import call_safely
 CHECK_INTERVAL_S = HEARTBEAT_INTERVAL_S / 2
 BROKEN_AFTER_S = 1.0
 """The direct link is closed if it is still silent when a request that was relayed this much later has had its reply."""
+CONNECT_S = SUSPECT_AFTER_INTERVALS * HEARTBEAT_INTERVAL_S
+"""How long a peer may take to connect to this node and send a heartbeat."""
 PROBES_MAX = 3
 """The most members through which one check probes a quiet peer."""
 log = structlog.get_logger()
@@ -79,6 +82,7 @@ class RelayingTransport:
         self._random = random
         self._on_replies = on_replies
         self._routes: dict[int, _Route] = {}
+        self._reached_since_s: dict[int, float] = {}
         self.peer_health = PeerHealth(self.is_alive, own_id, health)
         self.links = LinkReports()
 
@@ -153,10 +157,17 @@ class RelayingTransport:
         missing = {target: self._routes.get(target) for target in quiet if not direct.is_alive(target)}
         self.links.record(self._own_id, {target: route.via if route else None for target, route in missing.items()})
         self.links.update_broken(self.is_alive, now_s)
-        reached = [node_id for node_id in peers if node_id not in missing]
-        self.peer_health.is_unreachable = bool(reached) and all(
-            self._own_id in self.links.missing_at(node_id) for node_id in reached
-        )
+        reached = {node_id: self._reached_since_s.get(node_id, now_s) for node_id in peers if node_id not in missing}
+        self._reached_since_s = reached
+        self.peer_health.is_unreachable = bool(reached) and all(self._cannot_connect(peer, now_s) for peer in reached)
+
+    def _cannot_connect(self, peer: int, now_s: float) -> bool:
+        """Return True if a peer that this node reaches has had time to connect to it, and reports that it cannot.
+
+        The report alone is outdated for a moment after every start and every partition.
+        """
+        since_s = max(self._reached_since_s[peer], self.peer_health.last_heartbeat_s.get(peer, -inf))
+        return now_s - since_s >= CONNECT_S and self._own_id in self.links.missing_at(peer)
 
     def _may_relay(self, via: int, target: int) -> bool:
         is_able = self.direct.is_alive(via) and self.peer_health.supports_protocol(via, PARTITION_PROTOCOL)

@@ -279,3 +279,20 @@ def test_snapshot_listing_of_a_quiet_prefix_takes_one_more_round_trip(limit: int
         assert site.took_s < 2 * 3.1 * SITES.delay_s  # A delay has 50% of jitter.
 
     at_sites(script)
+
+
+@pytest.mark.parametrize("absent_s", [1.0, 1.13, 1.27])
+def test_returning_node_does_not_give_up_its_primary_role(absent_s: float) -> None:
+    """For a moment, its peers still report that they cannot connect to it. Its keys would get two primaries."""
+
+    async def script(site: Site) -> None:
+        machine = site.world.machines[HERE]
+        machine.kill("to restart it")
+        await asyncio.sleep(absent_s)
+        machine.start()
+        await site.world.wait_until(lambda: hasattr(machine.process, "node"), 5.0, "the node has started")
+        for _ in range(200):
+            assert not machine.process.node.peer_health.is_unreachable
+            await asyncio.sleep(0.01)
+
+    at_sites(script, delay_s=0.001)
