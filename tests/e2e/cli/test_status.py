@@ -50,6 +50,18 @@ def test_status_and_replicas_show_which_nodes_are_up_and_down(cluster: ClusterHa
     assert versions == {"n1": version, "n2": version, "n3": "unreachable"}
 
 
+class TwoMachines(ClusterHarness):
+    def peer_address(self, name: str) -> str:
+        return super().peer_address(name).replace("127.0.0.1", "127.0.0.2" if name == "n3" else "127.0.0.1")
+
+
+def test_status_warns_if_replicas_share_a_machine(tmp_path: Path) -> None:
+    with TwoMachines(tmp_path) as cluster:
+        status = Cli(cluster.endpoints)("status")
+    assert status.code == 0
+    assert "Replicas share a machine: 64 of 64 partitions have several replicas on one of 127.0.0.1," in status.err
+
+
 @pytest.mark.extended
 def test_status_and_metrics_name_a_broken_link_until_it_is_repaired(tmp_path: Path) -> None:
     with ProxiedCluster(tmp_path) as cluster, closing(Client(cluster.http_address("n1"))) as n1:
