@@ -13,7 +13,6 @@ from typing import Protocol
 
 import msgspec
 
-from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.scan_entry import ScanEntry as ScanEntry  # noqa: PLC0414 - the interface exports its types
@@ -72,26 +71,6 @@ class CorruptState(msgspec.Struct, frozen=True):
     """Returned instead of a key's state when its row fails the checksum. It must never be treated as a missing key."""
 
     reason: str
-
-
-class KeyHeader(msgspec.Struct, frozen=True, gc=False):
-    """What a write that replaces a plain record must know about the key's state."""
-
-    promised: int = NONE
-    ballot: int = NONE
-    """The ballot of the accepted record, or NONE if the key has no record."""
-    version: int = NONE
-    has_value: bool = False
-
-    @classmethod
-    def from_state(cls, state: ReplicaState) -> KeyHeader | None:
-        """Return the header of a state, or None if its record is not plain."""
-        if (record := state.record) is None:
-            return cls(state.promised)
-        return cls(state.promised, record.ballot, record.version, record.value is not None) if record.is_plain else None
-
-
-ABSENT_KEY = KeyHeader()
 
 
 class RowSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -269,13 +248,6 @@ class StorageEngine(Protocol):
 
         Checksums are verified, and a key whose row fails the check maps to CorruptState. If `values` is False, the
         engine may leave out the values, lineages and request logs of the records.
-        """
-
-    async def load_headers(self, keys: Sequence[bytes]) -> dict[bytes, KeyHeader]:
-        """Return the verified header of each key's committed state, or ABSENT_KEY for an unknown key.
-
-        A key is left out if its record is not plain or its header is corrupt. The engine may leave out other keys too,
-        and the caller must then use `load`. Raises StorageError.
         """
 
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:

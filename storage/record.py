@@ -82,11 +82,6 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """
         return self.version if self.lineage is None else self.lineage.root_version
 
-    @property
-    def is_plain(self) -> bool:
-        """True for a strong value or tombstone from which nothing carries over to the record that replaces it."""
-        return not self.weak and self.fences is None and self.requests is None and self.content_type != INTENT_TYPE
-
     def derived_from(self, base: Record | None, *, keeps_value: bool = False) -> Record:
         """Return a copy of this record that notes that an atomic operation computed it from the record `base`.
 

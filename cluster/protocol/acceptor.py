@@ -37,8 +37,6 @@ The functions here are pure: they take a state and return a new one.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-
 import msgspec
 
 from kvstore.cluster.protocol.messages.replication import (
@@ -51,7 +49,6 @@ from kvstore.cluster.protocol.messages.replication import (
     Unhealthy,
 )
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
-from kvstore.storage.engine import KeyHeader
 from kvstore.storage.record import Record, ReplicaState
 
 
@@ -112,33 +109,6 @@ class Acceptor:
         )
         reply = PROMISED_NEXT if is_promised else NOT_PROMISED_NEXT
         return AcceptorDecision(ReplicaState(promised, record), reply, displaced)
-
-    def plain_writes(self, messages: Sequence[Accept]) -> dict[bytes, Record]:
-        """Return the records that accept_block() can decide, by key. There are none if a key occurs twice."""
-        records = {
-            message.key: record
-            for message in messages
-            if message.next_ballot in (NONE, (record := message.record).ballot)
-            and record.is_plain
-            and not message.yielding
-            and NONE < record.version <= record.ballot
-        }
-        return records if len(records) == len(messages) or len({one.key for one in messages}) == len(messages) else {}
-
-    def accept_block(
-        self, records: Mapping[bytes, Record], headers: Mapping[bytes, KeyHeader], floor: int
-    ) -> dict[bytes, ReplicaState]:
-        """Return the new state that accept() would return for each key of `headers`, if it would grant the write.
-
-        The old and the new records must be plain, so that none of the six rules adds anything. `floor` is at least the
-        highest GC watermark, barrier and partition-wide promise that applies to any of the keys. A key that is left
-        out of the result must be decided by accept().
-        """
-        return {
-            key: ReplicaState(ballot, record)
-            for key, header in headers.items()
-            if (ballot := (record := records[key]).ballot) > header.ballot and header.promised <= ballot > floor
-        }
 
     def accept_again(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
         """Confirm a Paxos accept for the record that the replica already holds.

@@ -58,11 +58,6 @@ class Barriers:
         """
         return bool(self._pending or self._committed)
 
-    @property
-    def highest(self) -> int:
-        """The highest ballot of any open or committed barrier."""
-        return max([NONE, *self._committed.values(), *(barrier.watermark for barrier in self._pending.values())])
-
     def open(self, partition: int, watermark: int, now_s: float) -> None:
         """Start watching a partition for late writes at or below `watermark`, in preparation for purging tombstones.
 

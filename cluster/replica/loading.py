@@ -8,8 +8,7 @@ background, in batches: the keys that are requested before a load starts are all
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import structlog
@@ -18,7 +17,7 @@ from kvstore.cluster.protocol.messages.replication import ReplicaRequest, Respon
 from kvstore.cluster.replica.record_cache import CacheEntry
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once
-from kvstore.storage.engine import INLINE_KEYS_MAX, CorruptState, KeyHeader, StorageEngine, StorageError
+from kvstore.storage.engine import INLINE_KEYS_MAX, CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import ReplicaState
 
 LOADING_KEYS_MAX = 20_000
@@ -70,7 +69,9 @@ class RecordLoader:
         entries = self._states.cache.get_all(keys)
         if all(entries):
             return entries
-        missing = self.idle_keys(keys)
+        missing = [key for key, entry in zip(keys, entries, strict=True) if entry is None]
+        if self._waiting or self._states.corrupt:
+            missing = [key for key in missing if key not in self._waiting and key not in self._states.corrupt]
         added = self._states.cache_new(missing)
         if len(added) < len(missing):
             added |= self._load_inline([key for key in missing if key not in added] if added else missing)
@@ -122,40 +123,6 @@ class RecordLoader:
             load.callbacks.append(on_load_finished)
         if not loads:
             on_loaded()
-
-    def idle_keys(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Return those keys that are not cached, not being read from disk, and not corrupt."""
-        uncached = self._states.cache.uncached(keys)
-        if self._waiting or self._states.corrupt:
-            return [key for key in uncached if key not in self._waiting and key not in self._states.corrupt]
-        return uncached
-
-    def load_headers(self, keys: list[bytes], on_loaded: Callable[[Mapping[bytes, KeyHeader]], None]) -> None:
-        """Read the headers of idle keys, and pass those of the plain records to `on_loaded` while they are current.
-
-        The other keys are then loaded in full. So are all keys if a request for one of them arrives in the meantime.
-        """
-        if len(self._waiting) + len(keys) > LOADING_KEYS_MAX:
-            on_loaded({})
-            return
-        load = _Load()
-        load.keys = keys
-        self._waiting.update(dict.fromkeys(load.keys, load))
-        self._tasks.spawn(self._run_for_headers(load, on_loaded), "load the headers of records")
-
-    async def _run_for_headers(self, load: _Load, on_loaded: Callable[[Mapping[bytes, KeyHeader]], None]) -> None:
-        headers: dict[bytes, KeyHeader] = {}
-        with suppress(StorageError):  # The full load finds out which keys are affected.
-            headers = await self._engine.load_headers(load.keys)
-        if load.callbacks or self._invalidated or self._states.corrupt:
-            load.callbacks.insert(0, partial(on_loaded, {}))
-        else:
-            load.keys = [key for key in load.keys if key not in headers]
-            for key in headers:
-                del self._waiting[key]
-            call_safely(on_loaded, headers)
-        if load.keys:
-            await self._run(load)
 
     def _loads_of(self, keys: Sequence[bytes]) -> list[_Load]:
         """Return the disk reads that will load the keys. Corrupt keys and keys beyond LOADING_KEYS_MAX are left out."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
-from itertools import filterfalse, repeat
 
 import msgspec
 
@@ -117,15 +116,6 @@ class RecordCache:
         self._insert(added, sum([entry.size for entry in added.values()]))
         self._note_absent([key for key, entry in added.items() if entry.state.record is None])
         return added
-
-    def add_written(self, states: Mapping[bytes, ReplicaState], ticket: int, positions: list[int]) -> None:
-        """Cache the uncommitted states of uncached keys that are already in the key filter."""
-        sizes = list(map(_size, states, states.values()))
-        entries = map(CacheEntry, states.values(), repeat(ticket), sizes, positions)
-        self._insert(dict(zip(states, entries, strict=True)), sum(sizes))
-
-    def uncached(self, keys: Iterable[bytes]) -> list[bytes]:
-        return list(filterfalse(self._entries.__contains__, keys))
 
     def _insert(self, added: dict[bytes, CacheEntry], size_bytes: int) -> None:
         self._entries.update(added)

@@ -8,7 +8,7 @@ requests for it wait in arrival order.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import structlog
@@ -41,7 +41,6 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.protocol.prepared import summary_of
 from kvstore.cluster.protocol.writes.fast_path import is_plain_promise
 from kvstore.cluster.replica.barriers import Barriers
-from kvstore.cluster.replica.blocks import BlockAcceptor
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.record_cache import CacheEntry
@@ -74,7 +73,6 @@ class Replica:
         self.states = states
         self._cache = self.states.cache
         self._loader = RecordLoader(engine, self.states, tasks, self.handle)
-        self._blocks = BlockAcceptor(states, self._loader, self.barriers, clock, health)
         self.weak_accepts = [0] * states.trees.partitions
         """For each partition, the number of weak writes that this replica has received directly, and not as merges."""
         self.partitions = PartitionOperations(engine, clock, self.states, self._loader)
@@ -103,19 +101,7 @@ class Replica:
         all keys at once, the requests that do not fit are also listed as skipped. They are still processed one by one
         afterwards, so that this replica gets those writes even if they are never sent again.
         """
-        self._blocks.accept(batch.accepts, partial(self._accept_rest, batch.accepts, respond, token))
-
-    def _accept_rest(
-        self, accepts: list[Accept], respond: Respond, token: int, granted: Collection[bytes], ticket: int
-    ) -> None:
-        """Process the accepts of a batch whose keys were not `granted` as a block, and then reply."""
-        indexes: Sequence[int] = range(len(accepts))
-        result = AcceptedMany([], [])
-        if granted:
-            result.unpromised.extend([index for index in indexes if accepts[index].key in granted])
-            indexes = [index for index in indexes if accepts[index].key not in granted]
-            accepts = [accepts[index] for index in indexes]
-        self._accept_all(accepts, indexes, result, ticket, respond, token)
+        self._accept_all(batch.accepts, range(len(batch.accepts)), AcceptedMany([], []), 0, respond, token)
 
     def _accept_all(
         self,

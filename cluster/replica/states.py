@@ -9,13 +9,11 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from contextlib import contextmanager
 from functools import partial
 from itertools import repeat
-from typing import cast
 
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
 from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record, digests_of
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
-from kvstore.storage.engine import KeyHeader
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.keyspace import hash_of, hashes_of, slices_of
 from kvstore.storage.record import Record, ReplicaState
@@ -23,10 +21,7 @@ from kvstore.storage.record import Record, ReplicaState
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
 """A change to one key, as (key, cache entry, previous record, the Paxos acceptor's decision)."""
 OnAccepted = Callable[[Sequence[tuple[bytes, Record | None, Record]], int], None]
-"""Receives accepted writes as (key, old record, new record), and the number of the disk commit that stores them.
-
-Of an old record, only the ballot, the version, and whether it is an intent, a value or a tombstone are reliable.
-"""
+"""Receives accepted writes as (key, old record, new record), and the number of the disk commit that stores them."""
 
 BULK_KEYS_MIN = 3
 """The number of keys that one message must change before the bulk path of write_all() is faster than single writes."""
@@ -143,28 +138,6 @@ class KeyStates:
             self.on_accepted(accepted, ticket)
         self.cache.update_sizes(entries)
         self.shrink()
-
-    def write_block(self, states: Mapping[bytes, ReplicaState], before: Mapping[bytes, KeyHeader]) -> int:
-        """Replace plain records of uncached keys with other plain records, and return the number of the disk commit.
-
-        No snapshot may be open, because the old values are unknown.
-        """
-        headers = list(map(before.__getitem__, states))
-        records = cast("list[Record]", [state.record for state in states.values()])
-        positions = hashes_of(states)
-        old_digests = digests_of(states, [header.ballot for header in headers])
-        digests = digests_of(states, [record.ballot for record in records])
-        self._exclude_all_from_purge(states)
-        leaves = self.trees.replace_digests(zip(positions, old_digests, digests, strict=True))
-        ticket = self.commits.put_all(states, leaves)
-        self.cache.add_written(states, ticket, positions)
-        replaced = [
-            Record(header.ballot, header.version, False, b"" if header.has_value else None) if header.ballot else None
-            for header in headers
-        ]
-        self.on_accepted(list(zip(states, replaced, records, strict=True)), ticket)
-        self.shrink()
-        return ticket
 
     def store_displaced(self, key: bytes, record: Record, on_durable: Callable[[], None]) -> None:
         """Save a weak write that was not applied, so that it can be proposed again. Call `on_durable` once it is on

@@ -33,11 +33,6 @@ class PartitionWatermarks:
         self.promises = _read_ballots(metadata, _PROMISE_PREFIX)
         """For each partition that has one, the ballot of a Paxos promise that covers all keys of the partition."""
 
-    @property
-    def highest(self) -> int:
-        """The highest GC watermark or promise of any partition."""
-        return max([NONE, *self.gc_watermarks.values(), *self.promises.values()])
-
     def apply(self, key: bytes, state: ReplicaState) -> ReplicaState:
         """Return the key's state with its partition's tombstone GC watermark and partition-wide Paxos promise applied.
 

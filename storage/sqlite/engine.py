@@ -23,7 +23,6 @@ from kvstore.storage.engine import (
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
     HintPage,
-    KeyHeader,
     Pause,
     RepairFailed,
     RetryableWriteError,
@@ -194,13 +193,6 @@ class SqliteEngine:
         if CorruptState in map(type, loaded.values()):
             self._ranges.cache.clear()  # A summary cannot be updated when the corrupt row is replaced.
         return {**found, **loaded}
-
-    async def load_headers(self, keys: Sequence[bytes]) -> dict[bytes, KeyHeader]:
-        """Return the headers of the keys with plain records, from the state journal or else from the table."""
-        reader = self._usable_reader()
-        found, rest = self._load_journalled(keys)
-        headers = await reader.load_headers(list(rest))
-        return headers | {key: header for key, state in found.items() if (header := KeyHeader.from_state(state))}
 
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
         """Return the committed state of each key without using a thread, or None if `load` must be used instead."""

@@ -18,7 +18,6 @@ from kvstore.storage.engine import (
     CorruptPages,
     CorruptState,
     HintPage,
-    KeyHeader,
     RowPage,
     RowSummary,
     ScanEntry,
@@ -29,7 +28,6 @@ from kvstore.storage.keyspace import end_of_prefix, hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
-from kvstore.storage.sqlite.headers import load_headers
 from kvstore.storage.sqlite.inline_reader import InlineReader
 from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes
 from kvstore.storage.sqlite.purgeable import find_purgeable, find_purgeable_in_table_order
@@ -98,13 +96,6 @@ class SqliteReader:
         for start in range(0, len(unique_keys), KEYS_PER_LOAD[-1]):
             found.update(await self._load_chunk(unique_keys[start : start + KEYS_PER_LOAD[-1]], values))
         return found
-
-    async def load_headers(self, keys: list[bytes]) -> dict[bytes, KeyHeader]:
-        """Return the headers of the keys with plain records. Raises StorageError."""
-        try:
-            return await load_headers(self._loads.fetch, keys)
-        except sqlite3.Error as error:
-            raise StorageError(f"Read failed for the headers of {len(keys)} keys: {error}.") from error
 
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
         """Return the stored state of each key without using a thread, or None if `load` must be used instead."""

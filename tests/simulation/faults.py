@@ -161,9 +161,6 @@ _STATE_LOSS = replace(
 _TRANSACTIONS = replace(
     coordinator_failures.QUIET, transaction_clients=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003
 )
-_BLOCKS = replace(
-    ROUGH, keys=6, batches=0.7, cache_bytes_max=1, cas_writes=0.0, puts=0.5, loss=0.0, tail=0.3, duration_s=12.0
-)
 _PROGRESS = replace(draw_partition_options(0, "progress"), nodes=3, keys=2, delay_s=0.016)
 _LATER_WRITE = replace(_PROGRESS, keys=6, partition_client="later write")
 _SCRIPTED_PARTITION = replace(_PROGRESS, partition_client="", timeout_s=5.0)
@@ -190,13 +187,6 @@ MUTANTS = (
         "A value that was not chosen appears after the chosen one.",
         lambda: [patch.object(Acceptor, "may_accept", mutant_patches.relay_ignoring_promise)],
         DUELING_PROPOSERS,
-    ),
-    Mutant(
-        "block-ignores-the-headers",
-        "A block of writes follows the same rule as single accepts.",
-        "A delayed write replaces a newer one.",
-        lambda: [patch.object(Acceptor, "accept_block", mutant_patches.accept_whole_block)],
-        _BLOCKS,
     ),
     Mutant(
         "ack-before-commit",

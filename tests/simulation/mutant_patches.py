@@ -298,10 +298,6 @@ def restore_stored_keys_only(block: RangeBlock, preimages: dict[bytes, Record | 
     _restore(block, {key: record for key, record in preimages.items() if key in block.ballots}, query)
 
 
-def accept_whole_block(self, records, headers, floor):
-    return {key: ReplicaState(records[key].ballot, records[key]) for key in headers}
-
-
 # -- history -----------------------------------------------------------------------------------------------------
 
 _finish_change = PreparedChange.finish

@@ -23,7 +23,6 @@ from kvstore.storage.engine import (
     DataDirectoryCorrupt,
     DataDirectoryLocked,
     HintPage,
-    KeyHeader,
     OutOfDiskSpace,
     Pause,
     RowPage,
@@ -180,13 +179,6 @@ class MemoryEngine:
         return {
             key: CorruptState(corrupt[key]) if key in corrupt else self.directory.states.get(key, _UNKNOWN_KEY)
             for key in keys
-        }
-
-    async def load_headers(self, keys: Sequence[bytes]) -> dict[bytes, KeyHeader]:
-        return {
-            key: header
-            for key, state in (await self.load(keys)).items()
-            if isinstance(state, ReplicaState) and (header := KeyHeader.from_state(state))
         }
 
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:

@@ -27,7 +27,6 @@ from kvstore.cluster.link import tls_batching
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
-from kvstore.cluster.replica import blocks
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.transactions import service as transaction_service
 from kvstore.server.http.connections import listener
@@ -98,7 +97,6 @@ PATCHES: dict[str, list[tuple[object, str, object]]] = {
     "large-value-filter": [(ValueSizes, "size_bound", ValueSizes.cached_size)],
     "inline-reads": [(SqliteEngine, "try_load", _return_none)],
     "shared-rounds": [(Primary, "_propose", _propose_separately)],
-    "block-accepts": [(blocks, "BLOCK_KEYS_MIN", sys.maxsize)],
     "coalescing": [(Primary, "_coalesced_accept", _accept_first_write_only)],
     "idempotency-batching": [(transaction_service, "can_be_batched", _return_false)],
     "range-digests": [(RangeReader, "_read_by_digest", _return_none_async)],

@@ -33,8 +33,6 @@ class Workload:
     has_small_cache: bool = False
     has_node_down: bool = False
     uses_tls: bool = False
-    has_one_call_per_round: bool = False
-    """True if each call deletes keys. With rounds of a fixed duration, a fast machine would run out of them."""
 
 
 class Runner(KvstoreJobs):
@@ -48,8 +46,6 @@ class Runner(KvstoreJobs):
         self._system = system
         self._tls = tls
         self._new_keys = map(key_of, itertools.count(workload.keys))
-        self._prefixes = (f"{PREFIX}{number:02}" for number in itertools.count())
-        """Each of the first 42 prefixes covers about 2.3% of the keys."""
         self._http_workload = scripts.BenchWorkload(workload.keys, len(VALUE), PREFIX)
 
     async def set_up(self) -> None:
@@ -67,8 +63,6 @@ class Runner(KvstoreJobs):
         callers = self._workload.callers
         if self._workload.call is None:
             return await self._http_rate([scripts.get(self._http_workload, seed) for seed in range(callers)], seconds)
-        if self._workload.has_one_call_per_round:
-            seconds = 0
         return await call_rate(partial(self._workload.call, self), callers, seconds)
 
     async def _http_rate(self, clients: list[scripts.Script], seconds: float | None) -> float:
@@ -95,9 +89,6 @@ class Runner(KvstoreJobs):
     async def batch_new(self, caller: int) -> None:
         keys = itertools.islice(self._new_keys, FILL_BATCH)
         await write_batch(self._client, [kvstore.Put(key, VALUE) for key in keys])
-
-    async def delete_next_prefix(self, caller: int) -> None:
-        require(await self._client.delete_prefix(next(self._prefixes)), "no keys are left to delete; use fewer rounds")
 
     async def list_all(self, caller: int) -> None:
         await self.list_values()
@@ -131,12 +122,6 @@ WORKLOADS = {
     "large-value-filter": [_uncached("gets of uncached keys", Runner.get)],
     "inline-reads": [_uncached("gets of uncached keys", Runner.get, callers=1)],
     "shared-rounds": [_PUTS],
-    "block-accepts": [
-        Workload("prefix deletes", Runner.delete_next_prefix, callers=1, keys=600_000, has_one_call_per_round=True),
-        _uncached("batches of uncached keys", Runner.batch, callers=8),
-        _uncached("puts of uncached keys", Runner.put),
-        _NEW_BATCHES,
-    ],
     "coalescing": [Workload("puts of one key", Runner.put, keys=1)],
     "idempotency-batching": [
         Workload("puts of one key with idempotency keys", Runner.put_with_idempotency_key, callers=16, keys=1)
