@@ -128,16 +128,16 @@ class Heartbeats:
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
         self._restore.merge(heartbeat.restore_state)
         self._ballots.catch_up(heartbeat.expired_until_ms)
-        peer_history = state_loss.on_heartbeat(heartbeat)
-        is_recorded = state_loss.is_history_durable(heartbeat.node_id)
+        remembered = state_loss.on_heartbeat(heartbeat)
+        is_recorded = state_loss.is_remembered_on_disk(heartbeat.node_id)
         reply = HeartbeatReply(
             self._clock.wall_ms(),
             state_loss.reported_sequence,
             self._health_flags,
-            peer_history,
+            remembered,
             self._ballots.highest,
             is_recorded,
-            state_loss.history_quality(heartbeat),
+            state_loss.count_quality(heartbeat),
             LATEST_PROTOCOL,
             self._restore.state,
             self._ballots.floor_ms,

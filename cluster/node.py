@@ -115,7 +115,7 @@ class ClusterNode(NodeComponents):
         state_loss = self.state_loss
         if not topology.is_changed or topology.epoch <= before.epoch or topology.cluster_id != before.cluster_id:
             return
-        has_no_history = not (before.is_changed or state_loss.peers.node_ids or self.topology_register.state.record)
+        is_new_directory = not (before.is_changed or state_loss.peers.node_ids or self.topology_register.state.record)
         for name, value in epoch_metadata(topology, self.node_id).items():
             self._commits.set_metadata(name, value)
         self._switch_topology(topology)
@@ -132,7 +132,7 @@ class ClusterNode(NodeComponents):
         )
         pairs = zip(before.replica_ids, topology.replica_ids, strict=True)
         changed = [old for old, new in pairs if old != new and self.node_id in (*old, *new)]
-        if has_no_history:
+        if is_new_directory:
             state_loss.report_loss(NEW_DIRECTORY_REASON)
         elif self.topology_register.has_lost_votes and any(self.node_id not in old for old in changed):
             state_loss.report_loss("the node's last recovery left out partitions that it may have held before")

@@ -89,7 +89,7 @@ class ReplyFrame(msgspec.Struct, frozen=True, array_like=True):
     items: list[tuple[int, PeerReply]]
     boot: int = 0
     """The sender's boot id, a random number that changes whenever its process restarts (see
-    membership/peer_history.py).
+    membership/remembered_peers.py).
     """
     commit_sequence: int = 0
     """The sender's count of disk commits when it sent the frame. It includes every write that the replies acknowledge.

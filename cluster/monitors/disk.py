@@ -2,7 +2,7 @@
 
 A replica that cannot write cannot take part in Paxos, but it can still serve reads. The node therefore becomes
 read-only while a reserve of disk space is still free. The reserve is for deletes and lock operations
-(protocol/disk_full.py), and for the node's own metadata: the upper bound of its ballots, its peer history and its GC
+(protocol/disk_full.py), and for the node's own metadata: the upper bound of its ballots, its known peers and its GC
 watermarks. Other writes go through the other replicas in the meantime. The space that deletes free is returned to the
 file system at once, so deleting keys is a way out of a full disk.
 """

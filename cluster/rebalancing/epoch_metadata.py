@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.cluster.membership.peer_history import PEERS
+from kvstore.cluster.membership.remembered_peers import PEERS
 from kvstore.cluster.membership.topology import ChangePhase, Topology, encode_topology
 from kvstore.cluster.rebalancing.topology_register import VOTES_LOST
 from kvstore.cluster.recovery.startup_check import RECOVERY

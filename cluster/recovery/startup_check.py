@@ -2,8 +2,8 @@
 
 An acceptor that forgets what it promised or accepted lets two majorities decide different values. A node cannot tell on
 its own whether its data directory is empty, belongs elsewhere or is out of date, so it asks its peers. The node is
-unverified until a majority of the members, itself included, have reported their history of it. If any peer has seen a
-later state, at startup or afterwards, the node starts a recovery (partition_recovery.py).
+unverified until a majority of the members, itself included, have reported what they remember of it. If any peer has
+seen a later state, at startup or afterwards, the node starts a recovery (partition_recovery.py).
 
 A node also recovers if corruption has truncated its write-ahead log, if an earlier recovery did not finish, if another
 process has started as the same member, or if a row is corrupt and its key cannot be determined.
@@ -40,12 +40,12 @@ _NEW_CLUSTER_ADVICE = ", restored from a copy (if all members were restored, sta
 class StateIntegrity(Enum):
     """Whether a node's stored state is known to be intact, is known to be incomplete, or has not been verified yet."""
 
-    UNVERIFIED = "too few members have reported their history of this node"
+    UNVERIFIED = "too few members have reported what they remember of this node"
     INTACT = "no member has seen a later state of this node"
     LOST = "this node has lost state"
 
 
-class HistoryQuality(IntEnum):
+class CountQuality(IntEnum):
     """How reliably a peer remembers the number of disk commits that another member has made.
 
     A member detects that its data directory is out of date by comparing its own number with the remembered one.
@@ -98,7 +98,7 @@ class StartupCheck:
         self._initial_sequence = initial_sequence
         self._replica_sets = replica_sets
         self._replied: set[int] = set()
-        self._history_qualities: dict[int, int] = {}
+        self._count_qualities: dict[int, int] = {}
         self._is_recovered = False
         self.integrity = StateIntegrity.UNVERIFIED
         self.reason = ""
@@ -110,23 +110,23 @@ class StartupCheck:
         remembered: RememberedState | None,
         flags: HealthFlag = NO_FLAGS,
         *,
-        is_history_durable: bool = True,
-        history_quality: int = HistoryQuality.UNRELIABLE,
+        is_remembered_on_disk: bool = True,
+        count_quality: int = CountQuality.UNRELIABLE,
     ) -> StateIntegrity:
-        """Record what a peer remembers of this node (its history), and return whether this node's state is intact.
+        """Record what a peer remembers of this node, and return whether this node's state is intact.
 
-        A recovering peer has lost its history too, so its reply normally does not count. An unverified peer may be out
-        of date itself, so its report of a loss counts only once that peer is verified. Otherwise an old data directory
-        could send a long-recovered member into recovery again, and the two would wait for each other forever.
+        A recovering peer has lost its memory of this node too, so its reply normally does not count. An unverified peer
+        may be out of date itself, so its report of a loss counts only once that peer is verified. Otherwise an old data
+        directory could send a long-recovered member into recovery again, and the two would wait for each other forever.
 
         Args:
             node_id: The id of the peer.
-            remembered: The last state of this node that the peer has seen. None, for no history, is a valid reply.
+            remembered: The last state of this node that the peer has seen. None, for no state at all, is a valid reply.
             flags: The peer's health flags at the time of its reply.
-            is_history_durable: True if the peer has its history of this node on disk. Otherwise the peer could forget
-                this run and report no history to the next data directory too, so the reply does not count towards the
-                majority. A loss that it reports still counts.
-            history_quality: A HistoryQuality value that says how reliable `remembered` is.
+            is_remembered_on_disk: True if the peer has stored its record of this node. Otherwise the peer could
+                forget this run and report nothing to the next data directory too, so the reply does not count towards
+                the majority. A loss that it reports still counts.
+            count_quality: A CountQuality value that says how reliable `remembered` is.
         """
         if flags & HealthFlag.RECOVERING:
             if self._is_only_survivor(node_id):
@@ -137,9 +137,9 @@ class StartupCheck:
             return self.evaluate()
         if reason is not None:
             self.mark_lost(reason)
-        if is_history_durable:
+        if is_remembered_on_disk:
             self._replied.add(node_id)
-            self._history_qualities[node_id] = history_quality
+            self._count_qualities[node_id] = count_quality
         return self.evaluate()
 
     def _is_only_survivor(self, recovering: int) -> bool:
@@ -169,11 +169,9 @@ class StartupCheck:
         data directories were copied too.
         """
         lower_bounds = [
-            node_id for node_id, quality in self._history_qualities.items() if quality == HistoryQuality.LOWER_BOUND
+            node_id for node_id, quality in self._count_qualities.items() if quality == CountQuality.LOWER_BOUND
         ]
-        reliable = {
-            node_id for node_id, quality in self._history_qualities.items() if quality != HistoryQuality.UNRELIABLE
-        }
+        reliable = {node_id for node_id, quality in self._count_qualities.items() if quality != CountQuality.UNRELIABLE}
         if (
             self.is_copied
             and lower_bounds

@@ -1,20 +1,20 @@
 """Detects that this node has lost state, starts its recovery, and helps peers to detect their own losses.
 
-For that, each node keeps a *history* of each peer: the id of the peer's data directory and its count of disk commits.
+For that, each node remembers the id of each peer's data directory and the peer's count of disk commits.
 
-StateLossDetector connects the history of the peers (membership/peer_history.py), the startup check, the recovery of
+StateLossDetector connects the remembered peers (membership/remembered_peers.py), the startup check, the recovery of
 whole partitions, the scrubber, the quarantine of single keys, and the source that serves recovering peers.
 
-The history of a peer counts only once it is on disk. A member that is killed forgets the rest, and would tell the
-peer's next data directory that it has no history. So the id of a peer's data directory is stored as soon as it is
-received, and three rules apply:
+A peer counts as remembered only once its record is on disk. A member that is killed forgets the rest, and would tell
+the peer's next data directory that it has never heard of the peer. So the id of a peer's data directory is stored as
+soon as it is received, and three rules apply:
 
-- A reply counts for a peer's startup check only once the history of that peer is on disk. Every member that has
+- A reply counts for a peer's startup check only once the record of that peer is on disk. Every member that has
   verified a data directory will therefore report it to any later one, even after a crash. If the member crashed
-  earlier, its reply did not count and the peer asks again. History that was stored but never used costs at most an
+  earlier, its reply did not count and the peer asks again. A record that was stored but never used costs at most an
   unnecessary recovery.
-- A recovery does not finish until the history of the peers that it recovers from is on disk. A recovered node therefore
-  never tells those peers that it has no history of them.
+- A recovery does not finish until the records of the peers that it recovers from are on disk. A recovered node
+  therefore never tells those peers that it has never heard of them.
 - The fact that a peer is recovering is on disk before this node promises anything to that peer, because node metadata
   and promises reach the disk in the order in which they were written.
 
@@ -33,7 +33,7 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
+from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
@@ -45,7 +45,7 @@ from kvstore.cluster.recovery.startup_check import (
     DIRECTORY_IDENTITY,
     RECOVERY,
     UNVERIFIED_FROM,
-    HistoryQuality,
+    CountQuality,
     StartupCheck,
     StateIntegrity,
 )
@@ -100,8 +100,8 @@ class StateLossDetector:
         self._on_lost = on_lost
         self.boot_id = self._new_boot_id()
         self._is_storing_verified = False
-        self.peers = PeerHistory(engine.metadata.get(PEERS))
-        self._durable_peers = set(self.peers.node_ids)  # the peers whose history is on disk
+        self.peers = RememberedPeers(engine.metadata.get(PEERS))
+        self._durable_peers = set(self.peers.node_ids)  # the peers whose record is on disk
         initial_sequence = engine.commit_sequence
         if stored := engine.metadata.get(UNVERIFIED_FROM):
             initial_sequence = min(initial_sequence, int(stored))
@@ -152,7 +152,7 @@ class StateLossDetector:
 
     def start(self) -> None:
         """Start the background tasks, and start a recovery if this node is already known to have lost state."""
-        self._tasks.spawn(self._persist_peers_periodically(), "store the peer history")
+        self._tasks.spawn(self._persist_peers_periodically(), "store the remembered peers")
         if self.startup_check.is_own_directory:
             self._tasks.spawn(self._trust_own_data_later(), "serve weak requests without a majority")
         self._tasks.spawn(self.quarantine.run(), "recover corrupt keys")
@@ -170,7 +170,7 @@ class StateLossDetector:
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> RememberedState | None:
         """Record a peer's heartbeat, and return what this node knew about the peer before the peer last started."""
-        history = self.peers.history_for(heartbeat.node_id, heartbeat.boot_id)
+        remembered = self.peers.state_before(heartbeat.node_id, heartbeat.boot_id)
         flags = HealthFlag(heartbeat.health_flags)
         if flags & HealthFlag.RECOVERING:
             self.peers.note_recovering(heartbeat.node_id, heartbeat.boot_id)
@@ -182,19 +182,19 @@ class StateLossDetector:
             )
         if self.peers.must_persist(heartbeat.node_id):
             self._store_peers()
-        return history
+        return remembered
 
-    def history_quality(self, heartbeat: Heartbeat) -> HistoryQuality:
+    def count_quality(self, heartbeat: Heartbeat) -> CountQuality:
         """Return how reliably this node remembers the commit count of the peer that sent the heartbeat."""
         if self.startup_check.is_copied:
-            return HistoryQuality.UNRELIABLE
+            return CountQuality.UNRELIABLE
         return (
-            HistoryQuality.LOWER_BOUND
+            CountQuality.LOWER_BOUND
             if self.peers.may_be_outdated(heartbeat.node_id, heartbeat.boot_id)
-            else HistoryQuality.EXACT
+            else CountQuality.EXACT
         )
 
-    def is_history_durable(self, node_id: int) -> bool:
+    def is_remembered_on_disk(self, node_id: int) -> bool:
         """Return True if what this node remembers about a peer is on disk.
 
         Even after a crash, this node then notices if the peer comes back with a new data directory.
@@ -220,8 +220,8 @@ class StateLossDetector:
                 node_id,
                 reply.remembered,
                 flags,
-                is_history_durable=reply.is_history_durable,
-                history_quality=reply.history_quality,
+                is_remembered_on_disk=reply.is_remembered_on_disk,
+                count_quality=reply.count_quality,
             )
         )
 
@@ -283,7 +283,7 @@ class StateLossDetector:
         self._unverified_from = None
         self._on_lost()
         self.rounds.skip_forgotten_ballots()
-        # This node's history of its peers is as stale as the rest of its state, and must not be used to judge them.
+        # This node's memory of its peers is as stale as the rest of its state, and must not be used to judge them.
         self.peers.clear()
         self._durable_peers = set()  # a new set, so that pending commit callbacks update only the old one
         self._store_peers()

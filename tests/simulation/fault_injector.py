@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
+from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import WriteRequest
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, NodeProcess
@@ -191,7 +191,9 @@ class FaultInjector:
         self._record(f"{absent.name} is killed, and {victim.name} is copied", "killed before a hidden rollback")
         absent.kill("kill -9")
         await self._sleep(random.expovariate(1 / options.down_s))
-        known = commits_heard(PeerHistory(witness.directory.metadata.get(PEERS)), topology.by_name[victim.name].node_id)
+        known = commits_heard(
+            RememberedPeers(witness.directory.metadata.get(PEERS)), topology.by_name[victim.name].node_id
+        )
         has_lost_state = any(when_s >= began_s for when_s, _, _ in world.state_losses)
         is_unchanged = not has_lost_state and world.topology is topology
         if known > copy.commit_sequence and is_unchanged and victim.process and witness.process:
@@ -315,7 +317,7 @@ class FaultInjector:
         world.note_corruption(machine, key)
 
 
-def commits_heard(peers: PeerHistory, node_id: int) -> int:
+def commits_heard(peers: RememberedPeers, node_id: int) -> int:
     """Return the commit sequence number that `peers` remembers of a member, or 0 if the member is unknown."""
-    history = peers.history_for(node_id, boot=0)
-    return 0 if history is None else history.commit_sequence
+    state = peers.state_before(node_id, boot=0)
+    return 0 if state is None else state.commit_sequence

@@ -39,13 +39,13 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """What the replying node remembers about the heartbeat's sender, or None if it has never heard from the sender."""
     ballot: Ballot = NONE
     """An upper bound for all ballots that the replying node has generated or seen."""
-    is_history_durable: bool = True
+    is_remembered_on_disk: bool = True
     """True if the replying node has stored on disk which data directory the heartbeat's sender uses or used.
 
     If False, a restart could make the replying node forget the sender. So the sender must not take "never heard of you"
     as proof that it is new.
     """
-    history_quality: int = 0
+    count_quality: int = 0
     """How far the heartbeat's sender can trust what the replying node remembers about its data directory. The values
     are defined in recovery/startup_check.py.
     """

@@ -21,7 +21,7 @@ from kvstore.cluster.membership.membership import (
     topology_from_copies,
     zone_mismatch,
 )
-from kvstore.cluster.membership.peer_history import PEERS, keep_only_incarnations
+from kvstore.cluster.membership.remembered_peers import PEERS, keep_only_incarnations
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY, UNVERIFIED_FROM

@@ -111,7 +111,7 @@ async def test_a_thousand_waiters_can_queue_without_disk_writes(cluster3: Cluste
         for number in range(1_000):
             locks.acquire_and_release(cluster3.names[number % 3], "crowd", f"w{number}")
         await locks.wait_for_waiters("n1", "crowd", 1_000)
-        # The margin allows for commits of node metadata, such as the ballot clock's ceiling and the peer history.
+        # The margin allows for commits of node metadata, such as the ballot clock's ceiling and the known peers.
         assert await commits() - before < 100
         assert await locks.release("n1", "crowd", held["token"]) == 200
         await locks.wait_for_grants(200)

@@ -182,7 +182,7 @@ async def test_original_data_directory_must_recover_after_a_replacement_has_vote
     assert (found.record.version, found.record.value) == (written.version, b"value")
 
 
-async def test_stale_peer_history_does_not_send_a_recovered_member_into_recovery_again() -> None:
+async def test_stale_peer_record_does_not_send_a_recovered_member_into_recovery_again() -> None:
     """Node 2 starts on an old copy that remembers the lost data directory of node 1. Node 2 needs node 1 to recover."""
     cluster = await form_cluster()
     key = cluster.key_with_primary(0)

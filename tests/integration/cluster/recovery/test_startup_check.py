@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.peer_history import PEERS, PERSIST_AFTER_COMMITS, PeerHistory
+from kvstore.cluster.membership.remembered_peers import PEERS, PERSIST_AFTER_COMMITS, RememberedPeers
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
@@ -16,7 +16,7 @@ from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepa
 from kvstore.cluster.recovery.startup_check import (
     RECOVERY,
     UNVERIFIED_FROM,
-    HistoryQuality,
+    CountQuality,
     StartupCheck,
     StateIntegrity,
 )
@@ -101,29 +101,29 @@ def test_unverified_peer_can_prove_state_loss_only_after_it_is_verified() -> Non
     )
 
 
-def test_empty_history_counts_only_if_the_peer_has_stored_the_query() -> None:
-    """Otherwise the peer could give the same reply to another data directory. A nonempty history counts at once."""
+def test_empty_reply_counts_only_if_the_peer_has_stored_the_query() -> None:
+    """Otherwise the peer could give the same reply to another data directory. A nonempty reply counts at once."""
     check = new_check()
-    assert check.record_reply(1, None, is_history_durable=False) is StateIntegrity.UNVERIFIED
+    assert check.record_reply(1, None, is_remembered_on_disk=False) is StateIntegrity.UNVERIFIED
     assert "n1" in check.waiting_message
-    assert check.record_reply(1, None, is_history_durable=True) is StateIntegrity.INTACT
-    assert new_check().record_reply(1, remembered(101), is_history_durable=False) is StateIntegrity.LOST
+    assert check.record_reply(1, None, is_remembered_on_disk=True) is StateIntegrity.INTACT
+    assert new_check().record_reply(1, remembered(101), is_remembered_on_disk=False) is StateIntegrity.LOST
 
 
 @pytest.mark.parametrize(
     ("qualities", "integrity"),
     [
-        ((HistoryQuality.EXACT, HistoryQuality.EXACT), StateIntegrity.INTACT),
-        ((HistoryQuality.EXACT, HistoryQuality.LOWER_BOUND), StateIntegrity.LOST),
+        ((CountQuality.EXACT, CountQuality.EXACT), StateIntegrity.INTACT),
+        ((CountQuality.EXACT, CountQuality.LOWER_BOUND), StateIntegrity.LOST),
         (
-            (HistoryQuality.UNRELIABLE, HistoryQuality.LOWER_BOUND),
+            (CountQuality.UNRELIABLE, CountQuality.LOWER_BOUND),
             StateIntegrity.INTACT,
         ),  # Too few peers could recover it.
-        ((HistoryQuality.LOWER_BOUND,), StateIntegrity.INTACT),
+        ((CountQuality.LOWER_BOUND,), StateIntegrity.INTACT),
     ],
 )
 def test_copied_data_directory_counts_as_outdated_unless_the_peers_have_exact_histories(
-    qualities: tuple[HistoryQuality, ...], integrity: StateIntegrity
+    qualities: tuple[CountQuality, ...], integrity: StateIntegrity
 ) -> None:
     members = range(len(qualities) + 1)
     check = StartupCheck(
@@ -135,7 +135,7 @@ def test_copied_data_directory_counts_as_outdated_unless_the_peers_have_exact_hi
         replica_sets=lambda: [members],
     )
     for node_id, quality in enumerate(qualities, 1):
-        check.record_reply(node_id, remembered(100), history_quality=quality)
+        check.record_reply(node_id, remembered(100), count_quality=quality)
     assert check.integrity is integrity
 
 
@@ -148,110 +148,112 @@ def test_after_recovery_only_a_superseding_process_proves_state_loss() -> None:
     assert check.record_reply(2, RememberedState("mine", 1, is_superseded=True)) is StateIntegrity.LOST
 
 
-# -- PeerHistory -------------------------------------------------------------------------------------------------------
+# -- RememberedPeers ---------------------------------------------------------------------------------------------------
 
 
-def test_run_gets_the_history_from_before_it_started() -> None:
+def test_run_gets_the_state_from_before_it_started() -> None:
     """The run's own reports must neither count against it nor hide what it has lost."""
-    history = PeerHistory(None)
-    assert history.history_for(1, boot=7) is None
-    history.note_full_member(1, "directory", 7, 1000)
-    assert history.history_for(1, boot=7) is None
-    assert history.history_for(1, boot=8) == RememberedState("directory", 1000)
-    history.note_full_member(1, "directory", 8, 50)
-    history.note_commit_sequence(1, 8, 2000)
-    assert history.history_for(1, boot=8) == RememberedState("directory", 1000)
-    assert PeerHistory(history.pack()).history_for(1, boot=8) == RememberedState("directory", 1000)
-    assert history.history_for(1, boot=9) == RememberedState("directory", 2000)
+    peers = RememberedPeers(None)
+    assert peers.state_before(1, boot=7) is None
+    peers.note_full_member(1, "directory", 7, 1000)
+    assert peers.state_before(1, boot=7) is None
+    assert peers.state_before(1, boot=8) == RememberedState("directory", 1000)
+    peers.note_full_member(1, "directory", 8, 50)
+    peers.note_commit_sequence(1, 8, 2000)
+    assert peers.state_before(1, boot=8) == RememberedState("directory", 1000)
+    assert RememberedPeers(peers.pack()).state_before(1, boot=8) == RememberedState("directory", 1000)
+    assert peers.state_before(1, boot=9) == RememberedState("directory", 2000)
 
 
 def test_superseded_run_is_told_so_and_never_becomes_the_newest_again() -> None:
-    history = PeerHistory(None)
-    history.note_full_member(1, "directory", 7, 10)
-    history.note_full_member(1, "directory", 8, 20)
-    assert history.history_for(1, boot=7) == RememberedState("directory", 20, is_superseded=True)
-    history.note_full_member(1, "directory", 7, 30)
-    assert history.history_for(1, boot=8) == RememberedState("directory", 10)
-    assert history.history_for(1, boot=9) == RememberedState("directory", 20)
+    peers = RememberedPeers(None)
+    peers.note_full_member(1, "directory", 7, 10)
+    peers.note_full_member(1, "directory", 8, 20)
+    assert peers.state_before(1, boot=7) == RememberedState("directory", 20, is_superseded=True)
+    peers.note_full_member(1, "directory", 7, 30)
+    assert peers.state_before(1, boot=8) == RememberedState("directory", 10)
+    assert peers.state_before(1, boot=9) == RememberedState("directory", 20)
 
 
 def test_unfinished_recovery_is_reported_to_every_other_run_until_one_finishes() -> None:
     """A recovering run votes on its recovered partitions, and no earlier data directory has those votes."""
-    history = PeerHistory(None)
-    history.note_full_member(1, "directory", 7, 10)
-    history.note_recovering(1, 8)
-    history.note_commit_sequence(1, 8, 5000)
-    assert history.history_for(1, boot=8) == RememberedState("directory", 10)
-    assert history.should_persist(lambda _: False)
-    assert PeerHistory(history.pack()).history_for(1, boot=9) == RememberedState("directory", 10, was_recovering=True)
-    history.note_full_member(1, "directory", 7, 10)  # This message arrives late.
-    history.note_recovering(1, 9)
-    history.note_recovering(1, 8)  # This message arrives late.
-    assert history.history_for(1, boot=10) == RememberedState("directory", 10, was_recovering=True)
-    history.note_full_member(1, "new", 11, 20)
-    history.note_recovering(1, 9)  # This message arrives late.
-    assert history.history_for(1, boot=12) == RememberedState("new", 20)
-    history.note_recovering(1, 11)
-    assert history.history_for(1, boot=12) == RememberedState("new", 20, was_recovering=True)
+    peers = RememberedPeers(None)
+    peers.note_full_member(1, "directory", 7, 10)
+    peers.note_recovering(1, 8)
+    peers.note_commit_sequence(1, 8, 5000)
+    assert peers.state_before(1, boot=8) == RememberedState("directory", 10)
+    assert peers.should_persist(lambda _: False)
+    assert RememberedPeers(peers.pack()).state_before(1, boot=9) == RememberedState(
+        "directory", 10, was_recovering=True
+    )
+    peers.note_full_member(1, "directory", 7, 10)  # This message arrives late.
+    peers.note_recovering(1, 9)
+    peers.note_recovering(1, 8)  # This message arrives late.
+    assert peers.state_before(1, boot=10) == RememberedState("directory", 10, was_recovering=True)
+    peers.note_full_member(1, "new", 11, 20)
+    peers.note_recovering(1, 9)  # This message arrives late.
+    assert peers.state_before(1, boot=12) == RememberedState("new", 20)
+    peers.note_recovering(1, 11)
+    assert peers.state_before(1, boot=12) == RememberedState("new", 20, was_recovering=True)
 
 
-def test_recovering_run_is_recorded_even_without_earlier_history() -> None:
-    history = PeerHistory(None)
-    history.note_recovering(1, 8)
-    assert history.history_for(1, boot=8) is None
-    state = history.history_for(1, boot=9)
+def test_recovering_run_is_recorded_even_without_an_earlier_record() -> None:
+    peers = RememberedPeers(None)
+    peers.note_recovering(1, 8)
+    assert peers.state_before(1, boot=8) is None
+    state = peers.state_before(1, boot=9)
     assert state is not None
     assert state.was_recovering
 
 
-def test_peer_without_history_is_recorded_when_it_queries() -> None:
+def test_unknown_peer_is_recorded_when_it_queries() -> None:
     """The peer's commit sequence counts only once it is a full member, so commits during its check cannot count against
     it.
     """
-    history = PeerHistory(None)
-    history.note_query(1, "directory", 7)
-    assert history.must_persist(1)
-    history.note_commit_sequence(1, 7, 30)
-    assert history.history_for(1, boot=7) is None
-    assert PeerHistory(history.pack()).history_for(1, boot=8) == RememberedState("directory", 0)
-    assert not history.must_persist(1)
-    history.note_query(1, "another", 8)
-    assert history.history_for(1, boot=9) == RememberedState("directory", 0), "a query must not overwrite the history"
-    history.note_full_member(1, "directory", 7, 20)
-    assert history.history_for(1, boot=7) is None
-    assert history.history_for(1, boot=8) == RememberedState("directory", 30)
-    assert history.should_persist(lambda _: False)
+    peers = RememberedPeers(None)
+    peers.note_query(1, "directory", 7)
+    assert peers.must_persist(1)
+    peers.note_commit_sequence(1, 7, 30)
+    assert peers.state_before(1, boot=7) is None
+    assert RememberedPeers(peers.pack()).state_before(1, boot=8) == RememberedState("directory", 0)
+    assert not peers.must_persist(1)
+    peers.note_query(1, "another", 8)
+    assert peers.state_before(1, boot=9) == RememberedState("directory", 0), "a query must not overwrite the record"
+    peers.note_full_member(1, "directory", 7, 20)
+    assert peers.state_before(1, boot=7) is None
+    assert peers.state_before(1, boot=8) == RememberedState("directory", 30)
+    assert peers.should_persist(lambda _: False)
 
 
 def test_new_directory_or_recovery_must_be_persisted_at_once_but_progress_need_not() -> None:
-    history = PeerHistory(None)
-    assert not history.must_persist(1)
-    history.note_full_member(1, "directory", 7, 10)
-    assert history.must_persist(1)
-    history.pack()
-    history.note_full_member(1, "directory", 8, 1000)
-    assert not history.must_persist(1)
-    history.note_recovering(1, 9)
-    assert history.must_persist(1)
-    history.pack()
-    history.note_full_member(1, "another", 10, 1)
-    assert history.must_persist(1)
+    peers = RememberedPeers(None)
+    assert not peers.must_persist(1)
+    peers.note_full_member(1, "directory", 7, 10)
+    assert peers.must_persist(1)
+    peers.pack()
+    peers.note_full_member(1, "directory", 8, 1000)
+    assert not peers.must_persist(1)
+    peers.note_recovering(1, 9)
+    assert peers.must_persist(1)
+    peers.pack()
+    peers.note_full_member(1, "another", 10, 1)
+    assert peers.must_persist(1)
 
 
 def test_commit_sequence_counts_only_for_the_run_that_reported_it() -> None:
-    history = PeerHistory(None)
-    history.note_full_member(1, "directory", 7, 10)
-    history.note_commit_sequence(1, 7, 30)
-    history.note_commit_sequence(1, 7, 20)
-    assert history.history_for(1, boot=9) == RememberedState("directory", 30)
-    history.note_commit_sequence(1, 8, 500)
-    assert history.history_for(1, boot=9) == RememberedState("directory", 30)
-    history.note_full_member(1, "directory", 8, 40)
-    assert history.history_for(1, boot=9) == RememberedState("directory", 500)
+    peers = RememberedPeers(None)
+    peers.note_full_member(1, "directory", 7, 10)
+    peers.note_commit_sequence(1, 7, 30)
+    peers.note_commit_sequence(1, 7, 20)
+    assert peers.state_before(1, boot=9) == RememberedState("directory", 30)
+    peers.note_commit_sequence(1, 8, 500)
+    assert peers.state_before(1, boot=9) == RememberedState("directory", 30)
+    peers.note_full_member(1, "directory", 8, 40)
+    assert peers.state_before(1, boot=9) == RememberedState("directory", 500)
 
 
 def test_progress_is_persisted_after_enough_commits_or_when_the_peer_goes_down() -> None:
-    history = PeerHistory(None)
+    peers = RememberedPeers(None)
 
     def is_never_down(_):
         return False
@@ -259,16 +261,16 @@ def test_progress_is_persisted_after_enough_commits_or_when_the_peer_goes_down()
     def is_always_down(_):
         return True
 
-    assert not history.should_persist(is_always_down)
-    history.note_full_member(1, "directory", 7, 10)
-    assert history.should_persist(is_never_down)
-    history.pack()
-    assert not history.should_persist(is_always_down)
-    history.note_commit_sequence(1, 7, 10 + PERSIST_AFTER_COMMITS - 1)
-    assert not history.should_persist(is_never_down)
-    assert history.should_persist(is_always_down)
-    history.note_commit_sequence(1, 7, 10 + PERSIST_AFTER_COMMITS)
-    assert history.should_persist(is_never_down)
+    assert not peers.should_persist(is_always_down)
+    peers.note_full_member(1, "directory", 7, 10)
+    assert peers.should_persist(is_never_down)
+    peers.pack()
+    assert not peers.should_persist(is_always_down)
+    peers.note_commit_sequence(1, 7, 10 + PERSIST_AFTER_COMMITS - 1)
+    assert not peers.should_persist(is_never_down)
+    assert peers.should_persist(is_always_down)
+    peers.note_commit_sequence(1, 7, 10 + PERSIST_AFTER_COMMITS)
+    assert peers.should_persist(is_never_down)
 
 
 # -- Whole nodes -------------------------------------------------------------------------------------------------------
@@ -362,8 +364,8 @@ async def test_late_proof_of_state_loss_sends_a_verified_node_into_recovery() ->
     cluster = await form_cluster(5, replicas=5)
     old = copy_directory(cluster.nodes[4])
     await cluster.kill(4)
-    for node_id in (0, 1):  # These two peers have lost their history.
-        cluster.nodes[node_id].state_loss.peers = PeerHistory(None)
+    for node_id in (0, 1):  # These two peers have lost their peers.
+        cluster.nodes[node_id].state_loss.peers = RememberedPeers(None)
     cluster.nodes[2].state_loss.peers.note_commit_sequence(4, cluster.nodes[4].state_loss.boot_id, 10_000)
     cluster.network.cut_off(2)
     cluster.network.cut_off(3)
@@ -376,7 +378,7 @@ async def test_late_proof_of_state_loss_sends_a_verified_node_into_recovery() ->
     await wait_until_recovered(node)
 
 
-async def test_node_with_state_loss_does_not_overwrite_its_history_on_peers() -> None:
+async def test_node_with_state_loss_does_not_overwrite_its_record_on_peers() -> None:
     cluster = await form_cluster()
     for number in range(10):
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
@@ -386,7 +388,7 @@ async def test_node_with_state_loss_does_not_overwrite_its_history_on_peers() ->
     node = await cluster.start_node(2)
     await asyncio.sleep(WAIT_S)
     assert node.health.flags == HealthFlag.RECOVERING
-    state = cluster.nodes[0].state_loss.peers.history_for(2, boot + 1)
+    state = cluster.nodes[0].state_loss.peers.state_before(2, boot + 1)
     assert state is not None
     assert state.commit_sequence >= sequence
     assert state.incarnation != node.engine.incarnation
@@ -405,13 +407,13 @@ async def test_two_processes_on_copies_of_one_data_directory_are_detected() -> N
 
 
 @pytest.mark.usefixtures("slow_background_checks")
-async def test_peer_history_is_persisted_and_idle_nodes_stop_writing_it() -> None:
+async def test_remembered_peers_are_persisted_and_idle_nodes_stop_writing_them() -> None:
     cluster = await form_cluster()
     for number in range(3 * PERSIST_AFTER_COMMITS):
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
     await asyncio.sleep(3 * PERSIST_CHECK_S)
     for node in cluster.nodes:
-        written = PeerHistory(node.engine.directory.metadata[PEERS])
+        written = RememberedPeers(node.engine.directory.metadata[PEERS])
         for other in cluster.nodes:
             if other is not node:
                 assert commits_heard(written, other.node_id) > other.engine.commit_sequence - 2 * PERSIST_AFTER_COMMITS
@@ -420,17 +422,17 @@ async def test_peer_history_is_persisted_and_idle_nodes_stop_writing_it() -> Non
     assert [node.engine.directory.metadata[PEERS] for node in cluster.nodes] == before
 
 
-async def test_history_of_a_peer_is_persisted_when_the_peer_goes_down() -> None:
+async def test_record_of_a_peer_is_persisted_when_the_peer_goes_down() -> None:
     cluster = await form_cluster()
     await asyncio.sleep(2 * PERSIST_CHECK_S)
     await cluster.put(0, b"key", b"value", needed=3)
     highest = cluster.nodes[2].engine.commit_sequence
     await cluster.kill(2)
     await asyncio.sleep(2 * PERSIST_CHECK_S)
-    assert commits_heard(PeerHistory(cluster.nodes[0].engine.directory.metadata[PEERS]), 2) >= highest
+    assert commits_heard(RememberedPeers(cluster.nodes[0].engine.directory.metadata[PEERS]), 2) >= highest
 
 
-async def test_every_acknowledgement_updates_the_peer_history() -> None:
+async def test_every_acknowledgement_updates_the_remembered_peers() -> None:
     """The next heartbeat would come too late."""
     cluster = await form_cluster()
     key = cluster.key_with_primary(0)
@@ -472,7 +474,7 @@ async def test_state_loss_right_after_cluster_formation_is_detected_by_a_peer_th
     await wait_until_recovered(node)
 
 
-async def test_history_query_counts_only_after_the_peer_has_committed_it() -> None:
+async def test_startup_query_counts_only_after_the_peer_has_committed_it() -> None:
     """The disk of node 0 is stalled. After a crash, node 0 would also approve another data directory of node 1."""
     cluster = await form_cluster(2)
     for node_id in (0, 1):
@@ -493,7 +495,7 @@ async def test_history_query_counts_only_after_the_peer_has_committed_it() -> No
 
 
 async def test_recovery_ends_only_after_the_node_has_relearned_its_peers() -> None:
-    """Otherwise node 2 would have no history of node 1, and could not detect a state loss on node 1."""
+    """Otherwise node 2 would have no record of node 1, and could not detect a state loss on node 1."""
     cluster = await form_cluster()
     await cluster.kill(2)
     cluster.network.add_rule(Delivery.SILENT, Heartbeat, source=1, target=2)

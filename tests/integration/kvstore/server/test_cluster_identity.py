@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.api.addresses import parse_address, parse_members
-from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
+from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
 from kvstore.cluster.membership.topology import Member, encode_topology, initial_topology
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
@@ -45,7 +45,7 @@ SAME_ADDRESSES = new_cluster_config("n1=10.0.0.1:7101,n2=10.0.0.1:7102,n3=10.0.0
 async def open_copied_directory(*, is_torn: bool = False, directory_identity: bytes = b"here") -> MemoryEngine:
     """Open a copy of n3's data directory, which has one key and is marked for recovery as being out of date."""
     trees = HashTrees(4, {})
-    peers = PeerHistory(None)
+    peers = RememberedPeers(None)
     peers.note_full_member(0, "directory of n1", 7, 1_000)
     leaf, total = trees.replace_digest(hash_of(b"key"), 0, digest(b"key", RECORD.ballot))
     metadata = {
@@ -69,7 +69,7 @@ async def test_new_cluster_forgets_the_recovery_marker_and_peer_commit_sequences
     topology = await load_topology(ALL_COPIED, engine, "there", 0)
     assert topology == await load_topology(ALL_COPIED, engine, "there", 0), "a second start must change nothing"
     assert engine.metadata[RECOVERY] == b""
-    remembered = PeerHistory(engine.metadata[PEERS]).history_for(0, 8)
+    remembered = RememberedPeers(engine.metadata[PEERS]).state_before(0, 8)
     assert remembered is not None
     assert (remembered.incarnation, remembered.commit_sequence) == ("directory of n1", 0)
 

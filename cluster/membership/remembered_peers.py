@@ -1,19 +1,19 @@
 """What this node remembers about its peers, so that a peer that has lost state can find that out after a restart.
 
-For each peer, the history holds three values. The incarnation is the random id of the peer's data directory. The commit
+This node remembers three values of a peer. The incarnation is the random id of the peer's data directory. The commit
 sequence number is the highest count of disk commits that the peer has reported. The boot id is a random number that the
 peer's process chooses at each start; it tells one run of that process from the next.
 
 These values are recorded only from a full member: a peer that has passed its startup check for lost state and is not
 recovering. Any other peer must not overwrite the values against which it will be checked.
 
-The history does record that a peer is recovering, because such a peer already votes on the partitions that it has
+This node does record that a peer is recovering, because such a peer already votes on the partitions that it has
 recovered. Until that recovery finishes, any data directory with which the peer restarts counts as having missed writes,
 even the one that was recorded before.
 
-If a peer without any history asks for its history, the id of its data directory is recorded. The reply may allow that
+If an unknown peer asks what is remembered about it, the id of its data directory is recorded. The reply may allow that
 peer to start voting, so the peer must be warned if it later returns with a different data directory. This record
-overwrites nothing, because there was no earlier history.
+overwrites nothing, because nothing was known before.
 
 A starting peer always gets what was known *before* its process started, however often it asks. Its newer reports can
 therefore neither raise a false alarm nor hide what it has lost. If a newer process of the same member has been seen,
@@ -30,7 +30,7 @@ from msgspec import structs
 from kvstore.cluster.protocol.messages.heartbeats import RememberedState
 
 PEERS = "peers"
-"""The node metadata key for the peer history, which holds each peer's data directory id and count of disk commits."""
+"""The node metadata key for each peer's data directory id and count of disk commits."""
 PERSIST_AFTER_COMMITS = 16
 """This node saves a peer's count of disk commits to its own disk only after that count has grown by this much.
 
@@ -78,15 +78,15 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[int, PeerRecord]).decode
 
 
-class PeerHistory:
+class RememberedPeers:
     """Remembers each peer's data directory id and count of disk commits, so that a peer can detect that it has lost
     state.
 
-    The caller stores the history on disk.
+    The caller stores the result of pack() on disk.
     """
 
     def __init__(self, written: bytes | None) -> None:
-        """Load the history from the bytes that pack() returned. `written` is None for a new data directory."""
+        """Load the peers from the bytes that pack() returned. `written` is None for a new data directory."""
         self._records = _decode(written) if written else {}
         self._written = dict(self._records)
         self._loaded_boots = {record.last.boot for record in self._records.values()}
@@ -105,7 +105,7 @@ class PeerHistory:
         """Return the ids of all peers about which this node remembers anything."""
         return frozenset(self._records)
 
-    def history_for(self, node_id: int, boot: int) -> RememberedState | None:
+    def state_before(self, node_id: int, boot: int) -> RememberedState | None:
         """Return what this node knew about a peer before its process with the boot id `boot` started, or None."""
         record = self._records.get(node_id)
         if record is None:
@@ -116,7 +116,7 @@ class PeerHistory:
         return _remembered(record.last, is_superseded)
 
     def may_be_outdated(self, node_id: int, boot: int) -> bool:
-        """Return True if the peer may have committed more than history_for() reports.
+        """Return True if the peer may have committed more than state_before() reports.
 
         This happens after a restart of this node, which loses the reports that were not yet written to disk.
         """
@@ -214,8 +214,7 @@ class PeerHistory:
 
 
 def keep_only_incarnations(written: bytes | None) -> bytes:
-    """Strip the stored peer history down to each peer's data directory id, for a cluster that starts from copied
-    directories.
+    """Keep only the data directory id of each stored peer, for a cluster that starts from copied directories.
 
     The directories of a running cluster are copied at different moments, so the commit count that is remembered for a
     peer says nothing about that peer's copy.
