@@ -186,7 +186,7 @@ class RequestDispatcher:
         if self._collect_stats is None:
             respond(token, Unhealthy("this node does not collect statistics"))
         else:
-            respond(token, StatsReply(await self._collect_stats(request.with_history)))
+            respond(token, StatsReply(await self._collect_stats(request.with_traffic)))
 
     async def _scan(self, scan: Scan | ReadRange, respond: Respond, token: int) -> None:
         allows_unverified = isinstance(scan, ReadRange) and scan.allows_unverified

@@ -19,8 +19,8 @@ from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.tasks import Tasks
-from kvstore.server.backend.membership_state import MembershipState
 from kvstore.server.config.node_config import NodeConfig, load_config
+from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch
 from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Lifetime, SimulationLoop

@@ -111,8 +111,8 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
     """Return the patches that connect the product to the simulated network and scale its constants down."""
     options = world.options
     patches = [
-        patch("kvstore.server.backend.joining.fetch_topology", world.network.fetch_topology),
-        patch("kvstore.server.backend.joining._peer_addresses_over_http", _no_http_peers),
+        patch("kvstore.server.member.joining.fetch_topology", world.network.fetch_topology),
+        patch("kvstore.server.member.joining._peer_addresses_over_http", _no_http_peers),
         # With small steps, even a few keys take many steps to stream.
         patch("kvstore.cluster.rebalancing.throttle.STEP_ROWS", 2),
         patch("kvstore.cluster.rebalancing.stream.LISTED_PER_STEP", 1),

@@ -19,5 +19,5 @@ class StatsRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8
     """Asks a member for its recent performance statistics."""
 
     reply_type: ClassVar[type] = StatsReply
-    with_history: bool = False
-    """Whether to include the traffic history. An older node ignores this field."""
+    with_traffic: bool = False
+    """Whether to include the traffic of the last 15 minutes. An older node ignores this field."""

@@ -270,7 +270,7 @@ def _cluster_routes(service: HttpService) -> RouteGroup:
             for name, kind in membership.STEPS.items()
         },
         paths.STATS: get(status.stats),
-        f"{paths.STATS}/history": get(status.stats_history),
+        f"{paths.STATS}/history": get(status.recent_traffic),
         f"{paths.STATS}/tokens": get(tokens.stats, ADMIN),
         paths.PLAN: _get_and_head(admin(membership.plan)),
         paths.COMMIT: {"POST": admin(membership.commit)},

@@ -16,8 +16,6 @@ from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring
-from kvstore.server.backend.cluster_view import ClusterView
-from kvstore.server.backend.request_backend import NodeBackend
 from kvstore.server.config.node_config import HostPort, NodeConfig
 from kvstore.server.http import server_metrics
 from kvstore.server.http.access.authorization import AccessControl
@@ -37,6 +35,8 @@ from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.routes import build_route_table
 from kvstore.server.http.slow_requests import RequestTracer
+from kvstore.server.member.cluster_operations import ClusterOperations
+from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -70,12 +70,12 @@ log = structlog.get_logger()
 
 
 class HttpServer:
-    """Serves the HTTP API of one node. It must run on the same event loop as the node's backend."""
+    """Serves the HTTP API of one node. It must run on the same event loop as the rest of the node."""
 
     def __init__(
         self,
         config: NodeConfig,
-        backend: NodeBackend,
+        cluster: ClusterOperations,
         locks: ClusterLocks,
         view: ClusterView,
         metrics: Metrics,
@@ -102,11 +102,11 @@ class HttpServer:
         audit = AuditLog(config.audit_log) if config.audit_log else None
         access = rates = None
         if config.root_token_file is not None:
-            keyring = Keyring(config.root_token_file, backend.token_store, wall_ms)
+            keyring = Keyring(config.root_token_file, cluster.token_store, wall_ms)
             rates = RateLimiter(keyring, lambda: self._listener.opened)
             access = AccessControl(config, keyring, view, wall_ms)
         self.service: HttpService = HttpService(
-            backend=backend,
+            cluster=cluster,
             locks=locks,
             view=view,
             bodies=bodies,
@@ -120,7 +120,7 @@ class HttpServer:
             rates=rates,
             audit=audit,
             tasks=self._tasks,
-            budget=ValueBudget(backend, view, config.value_bytes_max, wall_ms),
+            budget=ValueBudget(cluster, view, config.value_bytes_max, wall_ms),
             change_ids=ChangeIds(str(config.advertised_http)),
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.node import ClusterNode
-from kvstore.server.backend.cluster_view import ClusterView
+from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
 from kvstore.server.stats.node_stats import NodeStats
 

@@ -28,13 +28,13 @@ from kvstore.cluster.protocol.messages.replication import PeerRequest, Respond, 
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
-from kvstore.server.backend.cluster_view import ClusterView
-from kvstore.server.backend.membership_state import MembershipState
-from kvstore.server.backend.request_backend import STILL_FORMING, NodeBackend
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.connections.listening_sockets import reserved_port
 from kvstore.server.http.server import HttpServer
 from kvstore.server.http.slow_requests import RequestTracer
+from kvstore.server.member.cluster_operations import STILL_FORMING, ClusterOperations
+from kvstore.server.member.cluster_view import ClusterView
+from kvstore.server.member.membership_state import MembershipState
 from kvstore.server.metrics import Metrics
 from kvstore.server.node.database import NodeDatabase
 from kvstore.server.node.encryption import start_tls
@@ -116,7 +116,7 @@ class Node:
         self._view = ClusterView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
         self._http = HttpServer(
             config,
-            NodeBackend(config, self._state, self._cluster),
+            ClusterOperations(config, self._state, self._cluster),
             self._cluster.locks,
             self._view,
             self._metrics,

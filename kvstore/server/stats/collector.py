@@ -19,7 +19,7 @@ REPLY_TIMEOUT_S = 1.5
 
 
 async def collect_cluster_stats(
-    node: str, members: Sequence[Member], context: ProtocolContext, with_history: bool
+    node: str, members: Sequence[Member], context: ProtocolContext, with_traffic: bool
 ) -> StatsReport:
     """Ask every member for its statistics, and return a report that also names the slow members.
 
@@ -31,7 +31,7 @@ async def collect_cluster_stats(
     for member in members:
         protocol = protocols.get(member.node_id, 0)
         if protocol >= SNAPSHOT_PROTOCOL:
-            requests[member.node_id] = StatsRequest(with_history)
+            requests[member.node_id] = StatsRequest(with_traffic)
         else:
             states[member.node_id] = (
                 "older" if protocol and context.transport.is_alive(member.node_id) else "down",

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.metrics import VERSION, LatencySeries, Metrics, SeriesKey
-from kvstore.server.stats.history import TrafficHistory
+from kvstore.server.stats.recent_traffic import RecentTraffic
 from kvstore.server.stats.windows import (
     RECENT_S,
     WINDOW_S,
@@ -82,7 +82,7 @@ class NodeStats:
         self._now_s = now_s
         self._started_s = now_s()
         self._data_directory = data_directory
-        self._history = TrafficHistory()
+        self._traffic = RecentTraffic()
         self._lags = DurationSamples(now_s)
         self._stalls = DurationSamples(now_s)
         self._commit_timer = commit_timer
@@ -109,10 +109,10 @@ class NodeStats:
             self.stalled_s += stalled_s
             if self._now_s() - self._snapshots[-1].at_s >= 1:
                 self._snapshots.append(self._snapshot_counters())
-                self._extend_history(self._snapshots[-1])
+                self._record_traffic(self._snapshots[-1])
 
-    def _extend_history(self, snapshot: _CounterSnapshot) -> None:
-        self._history.record(self._cluster.context.clock.wall_ms() / 1000, *traffic_totals(snapshot.requests))
+    def _record_traffic(self, snapshot: _CounterSnapshot) -> None:
+        self._traffic.record(self._cluster.context.clock.wall_ms() / 1000, *traffic_totals(snapshot.requests))
 
     def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
         self._round_trips[node_id].add(round_trip_s)
@@ -124,16 +124,16 @@ class NodeStats:
             member.name: times for member in members if (times := self._round_trips[member.node_id].latency_stats())
         }
 
-    async def sample(self, with_history: bool) -> StatsSample:
+    async def sample(self, with_traffic: bool) -> StatsSample:
         """Return this node's current statistics.
 
-        Without `with_history`, this waits up to DISK_PROBE_TIMEOUT_S to measure an idle disk.
+        Without `with_traffic`, this waits up to DISK_PROBE_TIMEOUT_S to measure an idle disk.
         """
-        if not with_history:
+        if not with_traffic:
             await self._probe_disk()
         first = self._snapshots[0]
         last = self._snapshot_counters()
-        self._extend_history(last)
+        self._record_traffic(last)
         window_s = last.at_s - first.at_s
         total, requests = traffic_between(first.requests, last.requests, window_s)
         return StatsSample(
@@ -147,7 +147,7 @@ class NodeStats:
             cpu=round((last.cpu_s - first.cpu_s) / window_s, 2),
             disk_free_bytes=self._cluster.disk_monitor.free_bytes,
             unfit=list(self._cluster.health.reasons),
-            history=self._history.intervals() if with_history else [],
+            history=self._traffic.intervals() if with_traffic else [],
             version=VERSION,
             uptime_s=int(last.at_s - self._started_s),
             data_bytes=_size_of_files(self._data_directory),

@@ -31,7 +31,7 @@ def test_pinned_history_formats_are_decoded_and_older_nodes_ignore_the_new_field
         pass
 
     request = bytes.fromhex("9255c3")
-    assert msgspec.msgpack.decode(request, type=StatsRequest) == StatsRequest(with_history=True)
+    assert msgspec.msgpack.decode(request, type=StatsRequest) == StatsRequest(with_traffic=True)
     assert msgspec.msgpack.decode(request, type=OlderRequest) == OlderRequest()
     interval = bytes.fromhex("940a0301920102")
     assert msgspec.msgpack.decode(interval, type=TrafficInterval) == TrafficInterval(10, 3, 1, [1, 2])

@@ -6,7 +6,7 @@ import msgspec
 
 from kvstore.server.auth.saved_tokens import SavedTokens
 from kvstore.server.auth.tokens import decode, digest_of
-from kvstore.server.backend.token_store import OFFLINE_TOKENS
+from kvstore.server.member.token_store import OFFLINE_TOKENS
 
 TABLE = bytes.fromhex(
     "9186a46e616d65a473686f70a6646967657374c420cc8f8a9cb1be2c764baf7060738aa328879b6d7c025b193d29c2346c1183c767a66772"

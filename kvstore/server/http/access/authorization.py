@@ -23,13 +23,13 @@ from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
 from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant
 from kvstore.server.auth.tokens import SECRET
-from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, KV_FENCE, fence_from_headers
 from kvstore.server.http.parsing.parameters import QueryParams, QueryParser
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem
+from kvstore.server.member.cluster_view import ClusterView
 
 CACHED_HEADERS_MAX = 10_000
 """How many valid Authorization headers are cached with the identity they belong to. The limit bounds the cache's

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from kvstore.api.node_identity import IDENTIFY, Identity
 from kvstore.api.paths import LIVE
-from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.request_types import AnyRequest
+from kvstore.server.member.cluster_view import ClusterView
 
 
 def identity_header(request: AnyRequest, view: ClusterView) -> str:

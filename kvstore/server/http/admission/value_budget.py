@@ -25,10 +25,10 @@ from kvstore.cluster.model.operations import AtomicOperation, OperationFailed
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
-from kvstore.server.backend.cluster_view import ClusterView
-from kvstore.server.backend.request_backend import NodeBackend, await_outcome
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.responses.problems import Problem, overloaded
+from kvstore.server.member.cluster_operations import ClusterOperations, await_outcome
+from kvstore.server.member.cluster_view import ClusterView
 from kvstore.storage.record import is_intent
 
 BUDGET_BYTES = 16 << 20
@@ -78,18 +78,18 @@ class ValueBudget:
     """Limits the memory that requests use for values on one node. A request keeps its reservation until it ends."""
 
     def __init__(
-        self, backend: NodeBackend, view: ClusterView, value_bytes_max: int, wall_ms: Callable[[], int]
+        self, cluster: ClusterOperations, view: ClusterView, value_bytes_max: int, wall_ms: Callable[[], int]
     ) -> None:
         self._view = view
         self._wall_ms = wall_ms
-        self._backend = backend
+        self._cluster = cluster
         self._value_bytes_max = value_bytes_max
         self._pool = BytePool(BUDGET_BYTES)
         self._assumed = BytePool(ASSUMED_BYTES)
 
     def try_reserve(self, context: BudgetedRequest, key: bytes, sent: int = 0) -> bool:
         """Reserve memory for a request on one key if that needs no wait. Return whether the request may start."""
-        stored = self._backend.size_bound(key)
+        stored = self._cluster.size_bound(key)
         if stored is None:
             return self._try_reserve_bytes(context, sent, unknown_keys=1)
         return stored + sent <= SMALL_BYTES or self._try_reserve_bytes(context, stored + sent, unknown_keys=0)
@@ -136,7 +136,7 @@ class ValueBudget:
             sent += (await self._sizes(context, (record,)))[record]
         if len(edits) == 1:
             return None, {}, await self.reserve_key(context, edits[0][0], sent)
-        known = {key: self._backend.known_size(key) for key, _ in edits}
+        known = {key: self._cluster.known_size(key) for key, _ in edits}
         may_exceed = len(known) * self._value_bytes_max > UNVERIFIED_BYTES_MAX or isinstance(
             check_transaction(edits, lambda _: self._value_bytes_max), OperationFailed
         )
@@ -179,7 +179,7 @@ class ValueBudget:
         With `quorum`, ask a majority of replicas instead of the cache.
         """
         keys = list(keys)
-        sizes = dict.fromkeys(keys) if quorum else dict(zip(keys, self._backend.known_sizes(keys), strict=True))
+        sizes = dict.fromkeys(keys) if quorum else dict(zip(keys, self._cluster.known_sizes(keys), strict=True))
         unknown = [key for key, size in sizes.items() if size is None]
         if unknown:
             found = await self._look_up(context, unknown, quorum=quorum)
@@ -201,13 +201,13 @@ class ValueBudget:
                     raise _busy()
                 left_s = await self.reserve(context, entry.size, began_s)
                 read = ReadRequest(key, Level.STRONG, self._view.topology.majority, left_s)
-                if not isinstance(found := await await_outcome(self._backend.begin_read, read), ReadOk):
+                if not isinstance(found := await await_outcome(self._cluster.begin_read, read), ReadOk):
                     raise _busy()
                 sizes[key] = 0 if found.record is None else len(found.record.value or b"")
         return sizes
 
     async def _look_up(self, context: BudgetedRequest, keys: Collection[bytes], *, quorum: bool) -> SizeEntries:
-        return await self._backend.look_up_sizes(keys, LOOKUP_SHARE * context.params.timeout_s, quorum=quorum)
+        return await self._cluster.look_up_sizes(keys, LOOKUP_SHARE * context.params.timeout_s, quorum=quorum)
 
 
 def release_when_sent(

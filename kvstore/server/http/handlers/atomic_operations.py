@@ -52,7 +52,6 @@ from kvstore.cluster.transactions.outcomes import (
     TxnCompleted,
     TxnKeyReused,
 )
-from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.handlers.history import author_of
 from kvstore.server.http.idempotency import atomic_writes, keys
 from kvstore.server.http.idempotency.atomic_writes import Edits
@@ -73,6 +72,7 @@ from kvstore.server.http.responses.failures import READ_BEFORE_RETRY, failure_pr
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import format_receipt
 from kvstore.server.http.responses.response import REPLAYED, Response, json_response
+from kvstore.server.member.cluster_operations import await_outcome
 from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
 
@@ -203,7 +203,7 @@ async def _resolve_preconditions(context: RequestContext, preconditions: Precond
     If the current version does not satisfy the headers, return a condition that always fails.
     """
     read = ReadRequest(context.name, Level.STRONG, context.service.view.topology.majority, context.params.timeout_s)
-    found = await await_outcome(context.service.backend.begin_read, read)
+    found = await await_outcome(context.service.cluster.begin_read, read)
     if not isinstance(found, ReadOk):
         raise failure_problem(ReplicasUnavailable(read.needed, 0, ()), "written")
     version = found.record.version if found.record is not None and found.record.value is not None else None
@@ -230,7 +230,7 @@ async def transact(
     protocol = max((spec_of_action(edit.action).protocol for _, edit in edits if edit.action is not None), default=0)
     request = TransactionRequest(edits, needed, left_s, idempotency_key, [], too_large, sizes, protocol)
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
-    match recorded or await context.service.backend.transact(request, author_of(context)):
+    match recorded or await context.service.cluster.transact(request, author_of(context)):
         case TxnKeyReused() as found:
             return atomic_writes.replay(context, found, fingerprints, len(edits))
         case TxnCompleted(txn_result, replicas, is_replay):
@@ -282,9 +282,9 @@ def operation_problem(
     service: HttpService, key: bytes, edit: AtomicOperation, reason: Conflict | InvalidValue, verb: str = "written"
 ) -> Problem:
     """Return the HTTP error for an operation whose condition failed, or that does not fit the key's value."""
-    if violation := service.backend.violation_of(key, edit, reason):
+    if violation := service.cluster.violation_of(key, edit, reason):
         return failure_problem(violation, verb)
-    return Problem.from_error(operation_error(service.backend.limit_append(key, edit), reason, verb))
+    return Problem.from_error(operation_error(service.cluster.limit_append(key, edit), reason, verb))
 
 
 def success_headers(context: RequestContext, completed: TxnCompleted) -> str:

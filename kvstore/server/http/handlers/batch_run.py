@@ -131,7 +131,7 @@ class BatchRun:
         self._params = params
         self._request_id = request_id
         self._caller = caller
-        self._backend = service.backend
+        self._cluster = service.cluster
         loop = asyncio.get_running_loop()
         self._call_soon = loop.call_soon
         self._clock = loop.time
@@ -328,7 +328,7 @@ class BatchRun:
             return
         try:
             author = Author(self._caller.name)
-            self._backend.begin_writes([request for _, request in group], left_s, on_outcomes, author)  # type: ignore[misc]
+            self._cluster.begin_writes([request for _, request in group], left_s, on_outcomes, author)  # type: ignore[misc]
         except Exception as error:
             for item in group:
                 self._on_outcome(item, error)
@@ -345,14 +345,14 @@ class BatchRun:
             return
         try:
             if isinstance(request, ReadRequest):
-                self._backend.begin_read(request, on_outcome)
+                self._cluster.begin_read(request, on_outcome)
             elif isinstance(request, WriteRequest):
-                self._backend.begin_write(request, on_outcome, Author(self._caller.name))
+                self._cluster.begin_write(request, on_outcome, Author(self._caller.name))
             elif request.level is Level.STRONG:
                 self._service.tasks.spawn(self._run_strong_change(request, on_outcome), "run an atomic operation")
             else:
                 params = replace(self._params, timeout_s=request.timeout_s)
-                self._backend.begin_change(weak_change(request.key, request.edit, params), on_outcome)
+                self._cluster.begin_change(weak_change(request.key, request.edit, params), on_outcome)
         except KvstoreError as error:
             on_outcome(Problem.from_error(error))
         except Exception as error:
@@ -362,7 +362,7 @@ class BatchRun:
         request = TransactionRequest([(change.key, change.edit)], self._params.writes_needed, change.timeout_s)
         outcome: Any
         try:
-            outcome = await self._backend.transact(request, Author(self._caller.name))
+            outcome = await self._cluster.transact(request, Author(self._caller.name))
         except Exception as error:
             outcome = error
         match outcome:
@@ -390,7 +390,7 @@ class BatchRun:
             self._start(group)
 
     def _on_outcome(self, item: IndexedRequest, outcome: Any) -> None:
-        """Handle the end of an operation. `outcome` is the backend's outcome, or the exception that was raised."""
+        """Handle the end of an operation. `outcome` is the cluster's outcome, or the exception that was raised."""
         self._record_outcomes((item,), ((0, outcome),))
         self._advance()
 

@@ -68,6 +68,6 @@ async def save_record(context: RequestContext) -> Response:
 def _register(context: RequestContext, key: bytes, verb: str) -> Iterator[Register]:
     """Yield an internal key, and convert its errors to HTTP errors. `verb` is "read" or "changed"."""
     try:
-        yield context.service.backend.register(REGISTER_PREFIX + key)
+        yield context.service.cluster.register(REGISTER_PREFIX + key)
     except RegisterError as error:
         raise register_problem(error, verb, "It is safe to repeat the request.") from None

@@ -59,7 +59,7 @@ def author_of(context: RequestContext) -> Author:
 
 async def list_policies(context: RequestContext) -> Response:
     with _errors("read"):
-        table = PolicyTable.decode(await context.service.backend.register(POLICIES_KEY).read(context.params.timeout_s))
+        table = PolicyTable.decode(await context.service.cluster.register(POLICIES_KEY).read(context.params.timeout_s))
     ranges = context.caller.permissions.permitted_ranges
     visible = [item for item in table.by_prefix.items() if ranges(Permission.ADMIN, item[0]) == [NameRange(item[0])]]
     return json_response({"policies": [_describe_policy(*item) for item in visible]})
@@ -86,14 +86,14 @@ async def remove_policy(context: RequestContext) -> Response:
 
 async def _change_policy(context: RequestContext, policy: Policy | None) -> bool:
     """Change the policy of the request's prefix on all members, and return True if the prefix had one."""
-    backend = context.service.backend
+    cluster = context.service.cluster
     timeout_s = context.params.timeout_s
     if "\0" in context.params.prefix:
         raise invalid_parameter("prefix", "a key cannot contain NUL")
     context.exclude_from_latency()
     with _errors("changed"):
-        policies = backend.policies
-        down, older = await backend.members_without(POLICY_PROTOCOL)
+        policies = cluster.policies
+        down, older = await cluster.members_without(POLICY_PROTOCOL)
         if older:
             detail = f"an older release is running on {', '.join(older)}. Nothing was changed. Upgrade all nodes first."
             raise Problem("not-yet-supported", f"Not supported yet: {detail}")
@@ -116,7 +116,7 @@ async def list_entries(context: RequestContext) -> Response:
     params = context.params
     context.exclude_from_latency()
     with _errors("read"):
-        history = context.service.backend.history
+        history = context.service.cluster.history
         page = await history.entries(context.name, params.before, params.version, params.limit, params.timeout_s)
         is_owned = bool(page and params.version) and await history.is_owned(context.name, params.timeout_s)
     if page is None:
@@ -130,7 +130,7 @@ async def erase(context: RequestContext) -> Response:
     await context.read_body(0)
     context.exclude_from_latency()
     with _errors("changed"):
-        history = context.service.backend.history
+        history = context.service.cluster.history
         erased = await history.erase(context.name, context.params.timeout_s)
     return json_response({"erased": erased})
 
@@ -140,7 +140,7 @@ async def erase_prefix(context: RequestContext) -> Response:
     await context.read_body(0)
     context.exclude_from_latency()
     with _errors("changed"):
-        history = context.service.backend.history
+        history = context.service.cluster.history
         erased, after = await history.erase_prefix(params.prefix.encode(), params.after.encode(), params.timeout_s)
     return json_response({"erased": erased} | _next(after))
 
@@ -149,7 +149,7 @@ async def list_changes(context: RequestContext) -> Response:
     params = context.params
     context.exclude_from_latency()
     with _errors("read"):
-        history = context.service.backend.history
+        history = context.service.cluster.history
         page = await history.changes(params.prefix.encode(), params.at_ms, params.after.encode(), params.timeout_s)
     if page is None:
         raise _no_history()
@@ -164,7 +164,7 @@ async def plan_rollback(context: RequestContext) -> Response:
     params = context.params
     context.exclude_from_latency()
     with _errors("read"):
-        history = context.service.backend.history
+        history = context.service.cluster.history
         page = await history.plan_rollback(
             params.prefix.encode(), params.at_ms, params.after.encode(), params.timeout_s
         )

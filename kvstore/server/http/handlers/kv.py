@@ -108,7 +108,7 @@ class KeyHandlers:
 
     def __init__(self, service: HttpService) -> None:
         self._service = service
-        self._backend = service.backend
+        self._cluster = service.cluster
         self._view = service.view
         self._value_bytes_max = service.value_bytes_max
         self._budget = service.budget
@@ -129,7 +129,7 @@ class KeyHandlers:
         condition, fence = parsed
         read = ReadRequest(context.name, params.level, params.reads_needed, params.timeout_s, fence, params.at_least)
         if self._budget.try_reserve(context, context.name):
-            self._backend.begin_read(
+            self._cluster.begin_read(
                 read, partial(context.build_and_send, self._read_response, context, read, condition)
             )
         else:
@@ -141,7 +141,7 @@ class KeyHandlers:
         """Wait until memory can be reserved for the value, then start the read."""
         left_s = await self._budget.reserve_key(context, read.key)
         read = replace(read, timeout_s=left_s)
-        self._backend.begin_read(read, partial(context.build_and_send, self._read_response, context, read, condition))
+        self._cluster.begin_read(read, partial(context.build_and_send, self._read_response, context, read, condition))
 
     async def put(self, context: RequestContext) -> None:
         """Handle PUT of a key. A request with invalid headers is rejected before its body is read."""
@@ -188,7 +188,7 @@ class KeyHandlers:
         """
         params = context.params
         condition, preconditions, fence, content_type, queue_ticket = write_headers
-        above = self._backend.write_above(params.at_least) if params.at_least else 0
+        above = self._cluster.write_above(params.at_least) if params.at_least else 0
         has_key = bool(params.idempotency) or IDEMPOTENCY_KEY in context.request.headers
         request_id = None
         if has_key and not params.keep_ttl and preconditions is None:
@@ -239,7 +239,7 @@ class KeyHandlers:
         """
         if preconditions is None:
             respond = partial(context.build_and_send, self._write_response, context, write)
-            self._backend.begin_write(write, respond, author_of(context))
+            self._cluster.begin_write(write, respond, author_of(context))
             return
 
         def on_first_outcome(outcome: WriteOutcome) -> None:  # not recursive, which would be a reference cycle
@@ -248,9 +248,9 @@ class KeyHandlers:
             else:
                 again = replace(write, condition=found)
                 respond = partial(context.build_and_send, self._write_response, context, write)
-                self._backend.begin_write(again, respond, author_of(context))
+                self._cluster.begin_write(again, respond, author_of(context))
 
-        self._backend.begin_write(write, on_first_outcome, author_of(context))
+        self._cluster.begin_write(write, on_first_outcome, author_of(context))
 
     def _write_response(self, context: RequestContext, write: WriteRequest, outcome: WriteOutcome) -> Response:
         """Build the response to a write from its outcome. Raises Problem if the write failed."""

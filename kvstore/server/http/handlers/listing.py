@@ -88,7 +88,7 @@ def _release(context: RequestContext) -> ListOk:
     """Free the snapshot of a listing that the client abandons, and return an empty page."""
     with suppress(TooFewReplicas):
         if snapshot := ListingSnapshot.from_id(context.params.snapshot):
-            context.service.backend.snapshot_listings.drop(snapshot)
+            context.service.cluster.snapshot_listings.drop(snapshot)
     return ListOk([], None, 0, ())
 
 
@@ -140,7 +140,7 @@ async def _snapshot_page(context: RequestContext, request: ListRequest, ranges: 
     """Return the first or a later page of a listing of one moment. Raises Problem if the snapshot is unusable."""
     read_page = partial(_joined_page, context, request, ranges)
     try:
-        listings = context.service.backend.snapshot_listings
+        listings = context.service.cluster.snapshot_listings
         if snapshot := ListingSnapshot.from_id(context.params.snapshot):
             return await listings.next_page(snapshot, request.timeout_s, read_page)
         context.exclude_from_latency()  # Waiting for a hold does not show that the node is overloaded.
@@ -181,7 +181,7 @@ async def _joined_page(
                 return replace(page, next_after=rows[-1].key)
             # Two permitted ranges can lie in the same subtree, which is listed only once.
             request = replace(request, after=rows[-1].key, limit=limit - len(rows))
-        outcome = await context.service.backend.list(replace(request, start=keys.start, end=keys.end))
+        outcome = await context.service.cluster.list(replace(request, start=keys.start, end=keys.end))
         if isinstance(outcome, TimedOut) and rows:
             return replace(page, next_after=rows[-1].key)
         if not isinstance(outcome, ListOk):

@@ -191,35 +191,35 @@ async def stage(body_type: type[_StepBody], context: RequestContext) -> Response
     body = await _read_body(context, body_type)
     step = body.step()
     context.audit_entries = [{"step": str(step)}]
-    return await _respond(context.service.backend.admin.stage(step))
+    return await _respond(context.service.cluster.admin.stage(step))
 
 
 async def plan(context: RequestContext) -> Response:
     """Handle GET /v1/cluster/plan: respond with what the staged membership change would do."""
-    return await _respond(context.service.backend.admin.plan(), is_read=True)
+    return await _respond(context.service.cluster.admin.plan(), is_read=True)
 
 
 async def commit(context: RequestContext) -> Response:
     """Handle POST /v1/cluster/commit: start the staged membership change, and respond as soon as it has started."""
     body = await _read_body(context, CommitBody)
-    return await _respond(context.service.backend.admin.commit(_optional_id("plan_id", body.plan_id)))
+    return await _respond(context.service.cluster.admin.commit(_optional_id("plan_id", body.plan_id)))
 
 
 async def progress(context: RequestContext) -> Response:
     """Handle GET /v1/cluster/progress: respond with the state of the current or the last membership change."""
-    return await _respond(context.service.backend.admin.progress(), is_read=True)
+    return await _respond(context.service.cluster.admin.progress(), is_read=True)
 
 
 async def abort(context: RequestContext) -> Response:
     """Handle POST /v1/cluster/abort: discard the staged membership change, or roll back the running one."""
     await _read_body(context, EmptyBody)
-    return await _respond(context.service.backend.admin.abort())
+    return await _respond(context.service.cluster.admin.abort())
 
 
 async def recover(context: RequestContext) -> Response:
     """Handle POST /v1/cluster/recover. Without `accept_data_loss`, only report which data would be lost."""
     body = await _read_body(context, RecoverBody)
-    work = context.service.backend.admin.recover(body.accept_data_loss, _optional_id("loss_id", body.loss_id))
+    work = context.service.cluster.admin.recover(body.accept_data_loss, _optional_id("loss_id", body.loss_id))
     return await _respond(work, is_read=not body.accept_data_loss)
 
 

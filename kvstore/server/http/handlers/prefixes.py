@@ -53,7 +53,7 @@ async def delete(context: RequestContext) -> Response:
             "prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true"
         )
     reject_conditions(context.request.headers)
-    if context.params.level is not Level.STRONG and context.service.backend.has_history_under(
+    if context.params.level is not Level.STRONG and context.service.cluster.has_history_under(
         context.params.prefix.encode()
     ):
         raise invalid_parameter("consistency", NEEDS_STRONG)
@@ -140,7 +140,7 @@ class _PrefixScan:
     async def _read(self, after: bytes, bytes_max: int | None) -> _Page:
         context = self._context
         page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else self._page_keys
-        if context.service.backend.has_history_under(context.params.prefix.encode()):
+        if context.service.cluster.has_history_under(context.params.prefix.encode()):
             page_keys = min(page_keys, HISTORY_PAGE_KEYS)
         page_keys = min(page_keys, context.caller.rate_per_s or page_keys)
         page = await readable_page(context, after, context.params.limit or page_keys, "deleted")

@@ -57,7 +57,7 @@ def _inspector(context: RequestContext) -> ReplicaInspector:
     if not context.service.view.topology.epoch:
         raise Problem("quorum-unavailable", "Not a cluster member: this node has no replicas to show. Use a member.")
     context.exclude_from_latency()  # it waits for the slowest replica, which says nothing about this node's load
-    return context.service.backend.copies
+    return context.service.cluster.copies
 
 
 def _describe_key(compared: KeyComparison) -> dict[str, Any]:

@@ -58,7 +58,7 @@ async def take(context: RequestContext) -> Response:
     """Handle POST /v1/snapshots: take a snapshot of the whole cluster."""
     await context.read_body(SMALL_BODY_BYTES_MAX)
     with _snapshot_errors():
-        return json_response(await context.service.backend.snapshots.take(), 201)
+        return json_response(await context.service.cluster.snapshots.take(), 201)
 
 
 async def read(context: RequestContext) -> Response:
@@ -68,7 +68,7 @@ async def read(context: RequestContext) -> Response:
     bulk = context.service.overload.bulk
     keys = BUSY_PAGE_KEYS if bulk.is_busy else PAGE_KEYS
     with _snapshot_errors():
-        snapshots = context.service.backend.snapshots
+        snapshots = context.service.cluster.snapshots
         async with bulk.step(keys, context.params.timeout_s):
             page = await snapshots.page(context.name, cursor.after, keys)
     is_full = len(page.entries) == PAGE_KEYS and not bulk.is_busy
@@ -105,7 +105,7 @@ async def drop(context: RequestContext) -> Response:
     """Handle DELETE /v1/snapshots/{name}: discard the snapshot."""
     await context.read_body(0)
     with _snapshot_errors():
-        context.service.backend.snapshots.drop(context.name, is_saved=context.params.saved)
+        context.service.cluster.snapshots.drop(context.name, is_saved=context.params.saved)
     return json_response({})
 
 
@@ -127,18 +127,18 @@ def _snapshot_errors() -> Iterator[None]:
 
 async def restore(context: RequestContext) -> Response:
     """Handle POST /v1/restore: write one chunk of a backup into the cluster."""
-    backend = context.service.backend
+    cluster = context.service.cluster
     limit = context.service.value_bytes_max
     part = await context.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, RestorePart))
     rows = _validate_part(part, limit)
     context.audit_entries = [{"restored": len(part.entries)}]
     context.exclude_from_latency()
     try:
-        await backend.restoring.restore_part(part)
+        await cluster.restoring.restore_part(part)
         if rows:
-            await tokens.add_missing(backend.register(TOKENS_KEY), rows, STEP_TIMEOUT_S)
+            await tokens.add_missing(cluster.register(TOKENS_KEY), rows, STEP_TIMEOUT_S)
         if any(entry.key == POLICIES_KEY for entry in part.entries):
-            await backend.policies.announce(STEP_TIMEOUT_S / 2)  # A member that is down reads them when it returns.
+            await cluster.policies.announce(STEP_TIMEOUT_S / 2)  # A member that is down reads them when it returns.
     except (TooFewReplicas, RegisterError) as error:
         reason = error if isinstance(error, TooFewReplicas) else "too few members replied"
         if part.entries or part.is_last:
@@ -156,7 +156,7 @@ async def accept_partial(context: RequestContext) -> Response:
     await context.read_body(SMALL_BODY_BYTES_MAX)
     context.exclude_from_latency()
     try:
-        return json_response({"accepted": await context.service.backend.restoring.accept_partial()})
+        return json_response({"accepted": await context.service.cluster.restoring.accept_partial()})
     except (TooFewReplicas, NotChanged):
         raise Problem(
             "quorum-unavailable", "Quorum unavailable: too few members are up. Nothing was changed."

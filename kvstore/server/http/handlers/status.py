@@ -11,15 +11,15 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from kvstore.server.backend.cluster_view import ClusterView
-from kvstore.server.backend.request_backend import Unreachable
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
 from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
+from kvstore.server.member.cluster_operations import Unreachable
+from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import CONTENT_TYPE
-from kvstore.server.stats.history import cluster_history
+from kvstore.server.stats.recent_traffic import cluster_traffic
 from kvstore.storage.ballot import version_text
 from kvstore.storage.keyspace import partition_of
 
@@ -76,7 +76,7 @@ async def overview(context: RequestContext) -> Response:
             "broken_links": view.broken_links,
             "candidates": [
                 {"name": node.name, "peer": node.peer, "zone": node.zone}
-                for node in context.service.backend.admin.candidates()
+                for node in context.service.cluster.admin.candidates()
             ],
             "placement": view.topology.placement,
             "moving": view.topology.moving_partitions,
@@ -89,13 +89,13 @@ async def overview(context: RequestContext) -> Response:
 
 async def stats(context: RequestContext) -> Response:
     """Handle GET /v1/stats: respond with the recent request rates and latencies of every member."""
-    return json_response(asdict(await context.service.backend.stats()))
+    return json_response(asdict(await context.service.cluster.stats()))
 
 
-async def stats_history(context: RequestContext) -> Response:
+async def recent_traffic(context: RequestContext) -> Response:
     """Handle GET /v1/stats/history: respond with the cluster's request rate, latency and errors for 15 minutes."""
-    report = await context.service.backend.stats(with_history=True)
-    return json_response(asdict(cluster_history(report.members, context.service.wall_ms() / 1000)))
+    report = await context.service.cluster.stats(with_traffic=True)
+    return json_response(asdict(cluster_traffic(report.members, context.service.wall_ms() / 1000)))
 
 
 async def preference_lists(context: RequestContext) -> Response:
@@ -117,7 +117,7 @@ async def placement(context: RequestContext) -> Response:
     params = context.params
     if not view.topology.epoch:
         raise Problem("quorum-unavailable", "Not a cluster member: this node has no replicas to show. Use a member.")
-    versions = await context.service.backend.versions(params.key, params.timeout_s) if params.versions else None
+    versions = await context.service.cluster.versions(params.key, params.timeout_s) if params.versions else None
     topology = view.topology  # read after the await, so that it matches view.members
     partition = partition_of(params.key, topology.partitions)
     return json_response(
@@ -150,7 +150,7 @@ async def repair(context: RequestContext) -> Response:
     if params.partition > (last := topology.partitions - 1):
         detail = f"Invalid parameter 'partition': partitions are numbered from 0 to {last}."
         raise Problem("bad-parameter", detail, parameter="partition", limit=last)
-    report = await context.service.backend.repair(params.partition, params.timeout_s)
+    report = await context.service.cluster.repair(params.partition, params.timeout_s)
     if isinstance(report, str):
         detail = f"Repair failed: the replicas were not compared ({report}). No data was lost. Try again later."
         raise Problem("quorum-unavailable", detail, outcome="none")

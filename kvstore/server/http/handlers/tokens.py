@@ -260,7 +260,7 @@ def _token_table(context: RequestContext, verb: str, advice: str = "") -> Iterat
     `verb` is "read" or "changed". `advice` tells the client what to do after an unknown outcome.
     """
     try:
-        yield context.service.backend.register(TOKENS_KEY)
+        yield context.service.cluster.register(TOKENS_KEY)
     except RegisterError as error:
         raise register_problem(error, verb, advice) from None
 

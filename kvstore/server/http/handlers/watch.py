@@ -169,7 +169,7 @@ class WatchStream(Response):
         self._connection.start_stream(lambda: self._streams.flush_soon(self))
         after = context.request.headers.get("Last-Event-ID") or params.after
         self._resumes = bool(after)
-        self.watch = await context.service.backend.watch(params.prefix.encode(), after, self, params.timeout_s)
+        self.watch = await context.service.cluster.watch(params.prefix.encode(), after, self, params.timeout_s)
         self._enqueue(f"retry: 500\nid: {self.watch.id()}\n\n".encode())
 
     async def write_eof(self) -> None:

@@ -68,7 +68,7 @@ def _start(context: RequestContext, change: ChangeRequest) -> None:
     service, params = context.service, context.params
     respond = partial(context.build_and_send, _response, context, change)
     if not params.change_id:
-        service.backend.begin_change(change, partial(respond, ""))
+        service.cluster.begin_change(change, partial(respond, ""))
         return
     name = hash((change.key, type(change.action))), params.change_id  # The hash bounds the memory for a long key.
     if (earlier := service.change_ids.find(name, params, context.started_s)) is not None:
@@ -76,7 +76,7 @@ def _start(context: RequestContext, change: ChangeRequest) -> None:
         return
     finish = service.change_ids.add(name, partial(respond, ""))
     try:
-        service.backend.begin_change(change, finish)
+        service.cluster.begin_change(change, finish)
     except Exception as error:
         finish(error)
 

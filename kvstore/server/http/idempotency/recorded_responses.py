@@ -32,8 +32,6 @@ from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE
 from kvstore.errors import KvstoreError
-from kvstore.server.backend.cluster_view import MemberState
-from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, reject_weak_automatic_key
 from kvstore.server.http.idempotency.replays import Handler, Replay, read_record
 from kvstore.server.http.parsing.conditions import IF_ABSENT
@@ -41,6 +39,8 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
 from kvstore.server.http.responses.response import REPLAYED, Response
+from kvstore.server.member.cluster_operations import await_outcome
+from kvstore.server.member.cluster_view import MemberState
 
 RESPONSE_IS_RECORDED = " This response is stored for its Idempotency-Key. To run the request again, use a new key."
 """The sentence that is appended to an `outcome-unknown` error when that error is stored as the response for an
@@ -131,7 +131,7 @@ class _IdempotentRun:
     def __init__(self, context: RequestContext, body: bytes) -> None:
         self._context = context
         self._fingerprints = fingerprints = _fingerprints_of(context, body)
-        self._backend = context.service.backend
+        self._cluster = context.service.cluster
         digest = blake2b(idempotency_key_of(context).name, digest_size=16).hexdigest()
         self.key = REGISTER_PREFIX + b"answer/" + digest.encode()
         context.traced_keys = (self.key,)
@@ -261,7 +261,7 @@ class _IdempotentRun:
 
         The record is None if it does not exist. Both are None if the read fails.
         """
-        found = await await_outcome(self._backend.begin_read, requests.ReadRequest(self.key, *self._quorum_options))
+        found = await await_outcome(self._cluster.begin_read, requests.ReadRequest(self.key, *self._quorum_options))
         if not isinstance(found, requests.ReadOk):
             return None, None
         if found.record is None or found.record.value is None:
@@ -282,4 +282,4 @@ class _IdempotentRun:
             OUTCOME_RETENTION_MS,
             is_sole_writer=self._is_sole_writer,
         )
-        return await await_outcome(self._backend.begin_write, write)
+        return await await_outcome(self._cluster.begin_write, write)

@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.errors import KvstoreError
-from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import warn_of_earlier_attempt
 from kvstore.server.http.responses.response import Response
+from kvstore.server.member.cluster_operations import await_outcome
 
 LOOKUP_TIMEOUT_FRACTION = 0.25
 """The fraction of a request's timeout that may be spent looking up its idempotency key before rejecting it, so that the
@@ -99,7 +99,7 @@ async def read_record(context: RequestContext, register: bytes) -> ReadOk:
     majority = context.service.view.topology.majority
     timeout_s = context.params.timeout_s * LOOKUP_TIMEOUT_FRACTION
     found = await await_outcome(
-        context.service.backend.begin_read, ReadRequest(register, Level.STRONG, majority, timeout_s)
+        context.service.cluster.begin_read, ReadRequest(register, Level.STRONG, majority, timeout_s)
     )
     if not isinstance(found, ReadOk):
         raise RecordUnreadable

@@ -8,11 +8,11 @@ from aiohttp import web
 from kvstore.api.paths import BATCH, LISTING, TOKENS
 from kvstore.cluster.model.keys import escape_key
 from kvstore.server.auth.tokens import redact_secrets
-from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem, adjust_for_membership_change, problem_response
 from kvstore.server.http.responses.receipts import rejection_receipt
 from kvstore.server.http.responses.response import Response
+from kvstore.server.member.cluster_view import ClusterView
 
 PATHS_WITH_RECEIPT = (LISTING, BATCH)
 """The path prefixes whose responses, including errors, always report the consistency level and replicas in a KV-Receipt

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
-from kvstore.server.backend.cluster_view import ClusterView
-from kvstore.server.backend.request_backend import NodeBackend
 from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.rate_limits import RateLimiter
@@ -17,14 +15,16 @@ from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParser
 from kvstore.server.http.pipeline.change_ids import ChangeIds
+from kvstore.server.member.cluster_operations import ClusterOperations
+from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
 
 
 @dataclass(frozen=True, slots=True)
 class HttpService:
-    """Gives request handlers access to the node's backend, limits and access control."""
+    """Gives request handlers access to the cluster, and to the node's limits and access control."""
 
-    backend: NodeBackend
+    cluster: ClusterOperations
     locks: ClusterLocks
     view: ClusterView
     bodies: BodyReader

@@ -10,9 +10,9 @@ from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.errors import Outcome
-from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused, overloaded
 from kvstore.server.http.responses.receipts import format_receipt
+from kvstore.server.member.cluster_view import ClusterView
 from kvstore.storage.ballot import version_text
 
 _NotApplied = (

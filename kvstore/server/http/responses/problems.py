@@ -14,8 +14,8 @@ import msgspec
 from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
 from kvstore.api.idempotency.fingerprints import VERSION
 from kvstore.errors import KvstoreError, Outcome
-from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.responses.response import NOSNIFF, Response
+from kvstore.server.member.cluster_view import ClusterView
 
 OPENAPI_JSON: bytes = resources.files("kvstore.server.http").joinpath("openapi.json").read_bytes()
 """The contents of openapi.json, which describes the HTTP API and lists its error codes."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.server.backend.cluster_view import ClusterView
+from kvstore.server.member.cluster_view import ClusterView
 
 HINTED = ", hinted=1"
 """The KV-Receipt header field that says this node has stored the write on disk to deliver it later, for example to a

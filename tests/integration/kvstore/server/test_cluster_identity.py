@@ -15,8 +15,8 @@ from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
 from kvstore.cluster.membership.topology import Member, encode_topology, initial_topology
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
-from kvstore.server.backend.cluster_identity import TOPOLOGY, load_topology
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.member.cluster_identity import TOPOLOGY, load_topology
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState

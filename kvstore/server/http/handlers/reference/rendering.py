@@ -8,9 +8,9 @@ from hashlib import sha256
 from html import escape
 from importlib import resources
 
-from kvstore.server.backend.cluster_view import ClusterView
 from kvstore.server.http.handlers.reference.content import Block, Example, Heading, Table, reference_blocks
 from kvstore.server.http.handlers.reference.document import JsonObject
+from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import VERSION
 
 _CONSOLE_FILES = resources.files("kvstore.server.http.handlers").joinpath("ui")

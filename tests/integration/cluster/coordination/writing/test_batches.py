@@ -357,8 +357,8 @@ NO_OVERLOAD = SimpleNamespace(reads=None, writes=None, can_meet_deadline=lambda 
 """A stand-in for Overload (kvstore/server/http/admission/overload.py) that admits every request."""
 
 
-def backend_of(cluster: Cluster) -> SimpleNamespace:
-    """Return what a batch needs of NodeBackend, for keys without a policy."""
+def operations_of(cluster: Cluster) -> SimpleNamespace:
+    """Return what a batch needs of ClusterOperations, for keys without a policy."""
     node = cluster.nodes[0]
     return SimpleNamespace(
         begin_read=node.begin_read,
@@ -372,7 +372,7 @@ async def test_http_batch_continues_while_some_puts_hang() -> None:
         make_writes_hang(cluster, keys_with_primary(cluster, node_id, MANY_KEYS[:100])[0])
     body = {"operations": [{"op": "put", "key": key.decode(), "value": "new"} for key in MANY_KEYS]}
     service = SimpleNamespace(
-        backend=backend_of(cluster),
+        cluster=operations_of(cluster),
         value_bytes_max=1 << 20,
         view=SimpleNamespace(node_name="n0", topology=cluster.topology),
         overload=NO_OVERLOAD,
@@ -391,7 +391,7 @@ async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, mo
     monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", random.choice([1, 2, 7, 128]))
     existing = dict[str, str]()
     service = SimpleNamespace(
-        backend=backend_of(cluster),
+        cluster=operations_of(cluster),
         value_bytes_max=1 << 20,
         view=SimpleNamespace(node_name="n0", topology=cluster.topology),
         wall_ms=cluster.nodes[0].ballots.now_ms,

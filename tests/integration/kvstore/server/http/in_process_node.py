@@ -47,8 +47,8 @@ class HttpNode:
     """A running node and an HTTP client for it. Use an instance as an async context manager."""
 
     server: HttpServer
-    backend: FaultInjector
-    """Wraps the backend through which the HTTP server reads and writes keys."""
+    operations: FaultInjector
+    """Wraps the ClusterOperations through which the HTTP server reads and writes keys."""
     locks: FaultInjector
     """Wraps the service through which the HTTP server uses locks and votes."""
 
@@ -82,14 +82,14 @@ class HttpNode:
         await self.server.stop(1.0)  # Stopping the HTTP server first skips the shutdown notice, which takes 0.3 s.
         await self._node.stop()
 
-    def _create_server(self, config, backend, locks, view, metrics, wall_ms, *, tracer) -> HttpServer:
-        self.backend = FaultInjector(backend)
+    def _create_server(self, config, operations, locks, view, metrics, wall_ms, *, tracer) -> HttpServer:
+        self.operations = FaultInjector(operations)
         self.locks = FaultInjector(locks)
         self.view = view
         self.metrics = metrics
         self.server = HttpServer(
             config,
-            self.backend,
+            self.operations,
             self.locks,
             view,
             metrics,
@@ -139,9 +139,9 @@ class HttpNode:
         self._commits_allowed.clear()
 
     def resume(self) -> None:
-        """Unblock the storage engine's commits, and deliver the outcomes that the backend's FaultInjector holds."""
+        """Unblock the storage engine's commits, and deliver the outcomes that `operations` holds."""
         self._commits_allowed.set()
-        self.backend.release_outcomes()
+        self.operations.release_outcomes()
 
     # -- cluster state -------------------------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ def put(key: bytes, value: bytes, headers: bytes = b"") -> bytes:
 async def connect(node: HttpNode) -> Stream:
     """Open a connection, and make sure that the node has cached the headers of GET and put(), as the fast path needs.
 
-    The requests that fill the cache have an invalid key, so they do not reach the backend.
+    The requests that fill the cache have an invalid key, so they do not reach the cluster.
     """
     stream = await asyncio.open_connection("127.0.0.1", node.port)
     if not node.is_header_cache_warm:
@@ -56,9 +56,9 @@ async def send_and_hold(node: HttpNode, request: bytes) -> Stream:
     if request.startswith(b"PUT"):
         node.pause_commits()
     else:
-        node.backend.hold_outcomes()
+        node.operations.hold_outcomes()
     stream[1].write(request)
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     return stream
 
 

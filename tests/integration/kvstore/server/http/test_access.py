@@ -113,7 +113,7 @@ async def test_every_route_requires_its_documented_permission(
             rejected[other_prefixes if "prefix" in path else neighbour] = 403
         for token in (*rejected, only[grant], ROOT):
             lines = f"Host: localhost\r\nAuthorization: Bearer {token}" if token else "Host: localhost"
-            secured_node.backend.calls.clear()
+            secured_node.operations.calls.clear()
             for status, raw_headers, body in await send_both_ways(secured_node, method, path, route, lines):
                 assert status == rejected[token] if token in rejected else status not in (401, 403), (method, path)
                 assert (b"\r\nWWW-Authenticate: Bearer" in raw_headers) is (status in (401, 403))
@@ -121,7 +121,7 @@ async def test_every_route_requires_its_documented_permission(
                 assert (b'error="insufficient_scope"' in raw_headers) is (status == 403)
                 assert status != 403 or not body or json.loads(body)["needs"][:4] in grant
                 assert not token or token.encode() not in raw_headers + body
-            assert token not in rejected or not secured_node.backend.requests
+            assert token not in rejected or not secured_node.operations.requests
 
 
 async def test_only_an_administrator_of_all_keys_grants_a_longer_offline_time_than_its_own(

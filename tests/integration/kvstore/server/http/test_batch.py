@@ -38,7 +38,7 @@ async def test_results_are_in_the_order_of_the_operations(node: HttpNode) -> Non
 
 
 async def test_hinted_write_is_reported_in_the_receipt_and_in_its_result(node: HttpNode) -> None:
-    node.backend.next_outcome = WriteOk(7 << 22, 1, ("n1",), hinted=True)
+    node.operations.next_outcome = WriteOk(7 << 22, 1, ("n1",), hinted=True)
     response = await post_batch(
         node,
         {"op": "put", "key": "a", "value": "kept for others"},
@@ -135,33 +135,33 @@ async def test_conditions_are_evaluated_per_operation(node: HttpNode) -> None:
 
 
 async def test_operations_run_in_order_per_key_and_concurrently_across_keys(node: HttpNode) -> None:
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     operations = [{"op": "put", "key": key, "value": str(i)} for i, key in enumerate(["a", "b", "a", "c", "a"])]
     response = asyncio.create_task(post_batch(node, *operations))
-    await node.backend.wait_for_calls(3)
+    await node.operations.wait_for_calls(3)
     for _ in range(20):  # Give another operation time to start.
         await asyncio.sleep(0)
-    assert sorted(request.key for request in node.backend.requests) == [b"a", b"b", b"c"]
+    assert sorted(request.key for request in node.operations.requests) == [b"a", b"b", b"c"]
     node.resume()
     assert [result["status"] for result in (await response).json["results"]] == [200] * 5
-    assert [request.value for request in node.backend.requests if request.key == b"a"] == [b"0", b"2", b"4"]
+    assert [request.value for request in node.operations.requests if request.key == b"a"] == [b"0", b"2", b"4"]
 
 
 async def test_query_parameters_apply_to_every_operation(node_of_three: HttpNode) -> None:
     node = node_of_three
     operations = [{"op": "put", "key": "a", "value": "1"}, {"op": "get", "key": "a"}]
     await post_batch(node, *operations, query="?consistency=weak&w=2&r=3&timeout=1s")
-    write, read = node.backend.requests
+    write, read = node.operations.requests
     assert (write.needed, read.needed, write.level) == (2, 3, "weak")
     assert 0 < write.timeout_s <= 1
 
 
 async def test_operation_is_not_started_after_the_batch_deadline(node: HttpNode) -> None:
-    node.backend.hold_outcomes()
-    node.backend.next_outcome = WriteOk(7 << 22, 1, ("n1",))  # A real write might itself miss so short a deadline.
+    node.operations.hold_outcomes()
+    node.operations.next_outcome = WriteOk(7 << 22, 1, ("n1",))  # A real write might itself miss so short a deadline.
     operations = [{"op": "put", "key": "a", "value": "1"}, {"op": "put", "key": "a", "value": "2"}]
     response = asyncio.create_task(post_batch(node, *operations, query="?timeout=20ms"))
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     await asyncio.sleep(0.05)  # Let the batch's deadline pass.
     node.resume()
     done, late = (await response).json["results"]
@@ -169,12 +169,12 @@ async def test_operation_is_not_started_after_the_batch_deadline(node: HttpNode)
 
 
 async def test_failed_operation_is_reported_in_its_own_result(node: HttpNode) -> None:
-    node.backend.next_outcome = Unknown(2, 1, ("n1",), None)
+    node.operations.next_outcome = Unknown(2, 1, ("n1",), None)
     response = await post_batch(node, {"op": "put", "key": "a", "value": "1"}, {"op": "put", "key": "b", "value": "1"})
     first, second = response.json["results"]
     assert (response.status, first["code"], first["outcome"], first["key"]) == (200, "outcome-unknown", "unknown", "a")
     assert second["status"] == 200
-    node.backend.next_outcome = RuntimeError("boom")
+    node.operations.next_outcome = RuntimeError("boom")
     failed = (await post_batch(node, {"op": "put", "key": "a", "value": "1"})).json["results"][0]
     assert (failed["code"], failed["outcome"]) == ("internal", "unknown")
     assert "boom" not in json.dumps(failed)
@@ -219,7 +219,7 @@ async def test_invalid_body_is_rejected_before_any_operation_runs(
         assert (response.status, response.json["code"]) == (status, code)
         assert response.json["outcome"] == "not-applied"
     assert b"Traceback" not in response.body
-    assert node.backend.requests == []
+    assert node.operations.requests == []
 
 
 @pytest.mark.parametrize(

@@ -15,11 +15,11 @@ import pytest
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, Unknown, WriteOk, WriteOutcome, WriteRequest
 from kvstore.server.auth.keyring import AUTH_DISABLED
-from kvstore.server.backend.request_backend import await_outcome
 from kvstore.server.http.handlers import batch_run
 from kvstore.server.http.handlers.batch_parsing import parse_batch
 from kvstore.server.http.handlers.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.member.cluster_operations import await_outcome
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.fault_injector import OnOutcome
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode
@@ -55,7 +55,7 @@ async def run_ticks(count: int) -> None:
 def intercept_writes(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch, begin: Callable[[WriteRequest, OnOutcome], None]
 ) -> None:
-    """Pass each strong write of a batch to `begin`, instead of passing all of them to the backend in one call."""
+    """Pass each strong write of a batch to `begin`, instead of passing all of them to the cluster in one call."""
 
     def begin_writes(
         requests: list[WriteRequest], timeout_s: float, on_outcomes: Callable[[Any], None], _: object
@@ -63,7 +63,7 @@ def intercept_writes(
         for index, request in enumerate(requests):
             begin(request, lambda outcome, index=index: on_outcomes([(index, outcome)]))
 
-    monkeypatch.setattr(node.backend, "begin_writes", begin_writes)
+    monkeypatch.setattr(node.operations, "begin_writes", begin_writes)
 
 
 # -- concurrency limit -----------------------------------------------------------------------------------------------
@@ -79,7 +79,7 @@ async def test_operations_in_flight_never_exceed_the_limit(node: HttpNode, monke
         nonlocal highest, running_writes
         running_writes += 1
         highest = max(highest, running_writes)
-        outcome = await await_outcome(node.backend.begin_write, request)
+        outcome = await await_outcome(node.operations.begin_write, request)
         await gates[int(request.key)].wait()
         running_writes -= 1
         return outcome
@@ -105,12 +105,12 @@ async def test_synchronously_completed_operations_yield_to_the_event_loop(
 ) -> None:
     """Otherwise a thousand reads from the cache would block every other request."""
     monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 5)
-    node.backend.every_outcome = ABSENT
+    node.operations.every_outcome = ABSENT
     running = start_batch(node, *({"op": "get", "key": str(number % 20)} for number in range(50)))
     started = [0]
     while not running.done():
         await asyncio.sleep(0)
-        started.append(len(node.backend.requests))
+        started.append(len(node.operations.requests))
     assert max(after - before for before, after in pairwise(started)) == 5
     assert codes(running.result()) == ["not-found"] * 50
 
@@ -129,14 +129,14 @@ async def test_queued_operation_gets_only_the_remaining_timeout(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     running = start_batch(node, put("a"), put("b"), put("c"), put("d", fence="lock=1"), timeout_s=60.0)
-    await node.backend.wait_for_calls(2)
+    await node.operations.wait_for_calls(2)
     await asyncio.sleep(0.03)
     node.resume()
     assert codes(await running) == [200, 200, 200, "bad-fence"]
-    first_timeouts = [request.timeout_s for request in node.backend.requests][:2]
-    later = node.backend.requests[2:]
+    first_timeouts = [request.timeout_s for request in node.operations.requests][:2]
+    later = node.operations.requests[2:]
     assert all(30.0 < request.timeout_s <= min(first_timeouts) - 0.02 for request in later)
 
 
@@ -144,18 +144,18 @@ async def test_operation_still_queued_at_the_deadline_is_not_started(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
-    node.backend.hold_outcomes()
-    node.backend.every_outcome = WRITTEN  # A real write might itself miss so short a deadline.
+    node.operations.hold_outcomes()
+    node.operations.every_outcome = WRITTEN  # A real write might itself miss so short a deadline.
     gets = [{"op": "get", "key": f"k{number}"} for number in range(10)]
     running = start_batch(node, put("a"), put("b"), put("c", fence="lock=1"), *gets, put("a"), timeout_s=0.1)
-    await node.backend.wait_for_calls(2)
+    await node.operations.wait_for_calls(2)
     await asyncio.sleep(0.12)
     node.resume()
     results = await running
     assert codes(results) == [200, 200] + ["overloaded"] * 12
     assert all("timed out before this operation started" in result["detail"] for result in results[2:])
     assert [result["outcome"] for result in results[2:]] == ["not-applied", *["none"] * 10, "not-applied"]
-    assert len(node.backend.requests) == 2
+    assert len(node.operations.requests) == 2
 
 
 # -- retries ---------------------------------------------------------------------------------------------------------
@@ -163,11 +163,11 @@ async def test_operation_still_queued_at_the_deadline_is_not_started(
 
 @pytest.mark.parametrize("level", ["strong", "weak"])
 async def test_operations_rejected_for_overload_are_retried_in_their_order(node: HttpNode, level: str) -> None:
-    node.backend.every_outcome = NodeOverloaded(retry_after_s=100.0)
+    node.operations.every_outcome = NodeOverloaded(retry_after_s=100.0)
     operations = [put("a", "1"), {"op": "get", "key": "a"}, put("a", "2"), {"op": "get", "key": "b"}, put("b", "3")]
     running = asyncio.create_task(post_batch(node, *operations, query=f"?timeout=1m&consistency={level}"))
-    await node.backend.wait_for_calls(4)
-    node.backend.every_outcome = None
+    await node.operations.wait_for_calls(4)
+    node.operations.every_outcome = None
     results = (await running).json["results"]
     assert codes(results) == [200, 200, 200, "not-found", 200]
     assert results[1]["value"] == "1"
@@ -182,7 +182,7 @@ async def test_only_the_rejected_write_is_repeated(node: HttpNode, monkeypatch: 
 
 
 async def test_lasting_overload_ends_every_operation_as_not_applied(node: HttpNode) -> None:
-    node.backend.every_outcome = NodeOverloaded(1.0)
+    node.operations.every_outcome = NodeOverloaded(1.0)
     response = await post_batch(node, *(put(str(number % 200)) for number in range(300)), query="?timeout=300ms")
     results = response.json["results"]
     assert [(result["code"], result["outcome"]) for result in results] == [("overloaded", "not-applied")] * 300
@@ -194,11 +194,11 @@ async def test_lasting_overload_ends_every_operation_as_not_applied(node: HttpNo
 async def test_next_operation_on_a_key_runs_after_the_previous_one_fails(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    begin = node.backend.begin_write
+    begin = node.operations.begin_write
 
     def begin_or_fail(request: WriteRequest, on_outcome: OnOutcome) -> None:
         if request.value == b"fails":
-            on_outcome(ValueError("a bug in the backend"))
+            on_outcome(ValueError("a bug in the cluster"))
         else:
             begin(request, on_outcome)
 
@@ -215,10 +215,10 @@ async def test_next_operation_on_a_key_runs_after_the_previous_one_fails(
 
 
 async def test_synchronously_completed_operations_on_one_key_do_not_overflow_the_stack(node: HttpNode) -> None:
-    node.backend.every_outcome = WRITTEN
+    node.operations.every_outcome = WRITTEN
     response = await post_batch(node, *(put("a", str(number)) for number in range(1_000)))
     assert codes(response.json["results"]) == [200] * 1_000
-    assert [request.value for request in node.backend.requests] == [b"%d" % number for number in range(1_000)]
+    assert [request.value for request in node.operations.requests] == [b"%d" % number for number in range(1_000)]
 
 
 async def test_repeated_outcome_of_an_operation_is_ignored(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,7 +228,7 @@ async def test_repeated_outcome_of_an_operation_is_ignored(node: HttpNode, monke
             on_outcome(Unknown(1, 0, (), None))
             on_outcome(ValueError("too late"))
 
-        node.backend.begin_write(request, report_three_times)
+        node.operations.begin_write(request, report_three_times)
 
     intercept_writes(node, monkeypatch, begin)
     response = await post_batch(node, *(put(key, create=True) for key in "abcab"))
@@ -239,13 +239,13 @@ async def test_repeated_outcome_of_an_operation_is_ignored(node: HttpNode, monke
 async def test_outcome_that_arrives_after_an_exception_is_ignored(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    begin = node.backend.begin_writes
+    begin = node.operations.begin_writes
 
     def begin_and_fail(*arguments: Any) -> None:
         begin(*arguments)
         raise ValueError("too early")
 
-    monkeypatch.setattr(node.backend, "begin_writes", begin_and_fail)
+    monkeypatch.setattr(node.operations, "begin_writes", begin_and_fail)
     node.pause_commits()
     response = await post_batch(node, put("a"), put("b"))
     assert codes(response.json["results"]) == ["internal"] * 2
@@ -280,7 +280,7 @@ async def test_batch_completes_and_frees_its_resources_after_the_client_disconne
     stream = await connect(node)
     node.pause_commits()
     stream[1].write(raw_headers % len(body) + body)
-    await node.backend.wait_for_calls(2)
+    await node.operations.wait_for_calls(2)
     stream[1].transport.abort()
     await run_ticks(20)
     assert (in_flight(node), body_bytes(node)) == (1, len(body))
@@ -298,7 +298,7 @@ async def test_cancelled_batch_starts_no_more_operations(
 ) -> None:
     """Operations in flight finish, and their outcomes are ignored, even in the tick in which the batch is cancelled."""
     await node.grant_fences({"lock": 9})
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     running = start_batch(node, put("a", "1"), put("a", "2"), put("b", "1"), put("c", "1", fence="lock=9"))
     await wait_until(lambda: len(node.records) == 3)
     await run_ticks(10)
@@ -311,7 +311,7 @@ async def test_cancelled_batch_starts_no_more_operations(
     node.resume()
     await run_ticks(10)
     assert {key: record.value for key, record in node.records.items()} == {b"a": b"1", b"b": b"1", b"c": b"1"}
-    assert len(node.backend.requests) == 3
+    assert len(node.operations.requests) == 3
     assert not caplog.records
     assert not [task for task in asyncio.all_tasks() if "BatchRun" in repr(task)]
 
@@ -320,9 +320,9 @@ async def test_cancelled_batch_starts_no_more_operations(
 async def test_last_outcome_of_a_cancelled_batch_is_ignored(
     node: HttpNode, same_tick: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     running = start_batch(node, put("a"))
-    await wait_until(lambda: len(node.backend.held_outcomes) == 1)
+    await wait_until(lambda: len(node.operations.held_outcomes) == 1)
     running.cancel()
     if not same_tick:
         await run_ticks(2)
@@ -337,24 +337,24 @@ async def test_batch_cancelled_between_two_ticks_starts_no_more_operations(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
-    node.backend.every_outcome = ABSENT
+    node.operations.every_outcome = ABSENT
     running = start_batch(node, *({"op": "get", "key": str(number)} for number in range(10)))
-    await node.backend.wait_for_calls(2)
-    so_far = len(node.backend.requests)
+    await node.operations.wait_for_calls(2)
+    so_far = len(node.operations.requests)
     running.cancel()
     await run_ticks(10)
     assert running.cancelled()
-    assert len(node.backend.requests) == so_far < 10
+    assert len(node.operations.requests) == so_far < 10
 
 
 async def test_cancelled_batch_does_not_retry(node: HttpNode) -> None:
-    node.backend.every_outcome = NodeOverloaded(1.0)
+    node.operations.every_outcome = NodeOverloaded(1.0)
     running = start_batch(node, put("a"))
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     running.cancel()
-    node.backend.calls.clear()
+    node.operations.calls.clear()
     later = start_batch(node, put("b"))
-    await node.backend.wait_for_calls(4)  # Three pauses of this batch outlast the pause of the cancelled one.
-    node.backend.every_outcome = None
+    await node.operations.wait_for_calls(4)  # Three pauses of this batch outlast the pause of the cancelled one.
+    node.operations.every_outcome = None
     await later
-    assert {request.key for request in node.backend.requests} == {b"b"}
+    assert {request.key for request in node.operations.requests} == {b"b"}

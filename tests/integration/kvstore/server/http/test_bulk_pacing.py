@@ -51,7 +51,7 @@ async def test_busy_node_deletes_a_prefix_in_small_steps(node: HttpNode, monkeyp
     await post_batch(node, *PUTS[: BUSY_STEP_KEYS + 1])
     await make_busy(node, monkeypatch)
     assert (await node.request("DELETE", "/v1/kv?prefix=p/&timeout=30s")).json == {"deleted": BUSY_STEP_KEYS + 1}
-    assert [call[1].limit for call in node.backend.calls if call[0] == "list"] == [BUSY_STEP_KEYS] * 2
+    assert [call[1].limit for call in node.operations.calls if call[0] == "list"] == [BUSY_STEP_KEYS] * 2
 
 
 async def test_bulk_requests_wait_for_their_turn_and_small_ones_do_not(
@@ -80,9 +80,9 @@ async def test_stalled_batch_does_not_keep_its_turn(node: HttpNode, monkeypatch:
     await make_busy(node, monkeypatch)
     monkeypatch.setattr(bulk_pacing, "WAIT_SHARE", 1e3)
     monkeypatch.setattr(bulk_pacing, "TURN_S_MAX", 0.01)
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     stalled = asyncio.create_task(post_batch(node, *PUTS[:40]))
-    await wait_until(lambda: bool(node.backend.held_outcomes))
+    await wait_until(lambda: bool(node.operations.held_outcomes))
     async with asyncio.timeout(20):
         assert (await node.request("GET", "/v1/count")).status == 200
     assert not stalled.done()

@@ -204,16 +204,16 @@ async def test_two_step_conditional_write_does_not_overwrite_a_concurrent_write(
 ) -> None:
     """If-Unmodified-Since takes two steps: find the current version, then write only if that version is unchanged."""
     await node.store(b"k", b"1")
-    begin = node.backend.begin_write
+    begin = node.operations.begin_write
 
     def begin_after_another_write(request: WriteRequest, on_outcome: OnOutcome, _: object) -> None:
-        if node.backend.requests:  # This is the second step.
+        if node.operations.requests:  # This is the second step.
             other = replace(request, value=b"2", condition=ALWAYS)
-            node.backend.real.begin_write(other, lambda _: begin(request, on_outcome))
+            node.operations.real.begin_write(other, lambda _: begin(request, on_outcome))
         else:
             begin(request, on_outcome)
 
-    monkeypatch.setattr(node.backend, "begin_write", begin_after_another_write)
+    monkeypatch.setattr(node.operations, "begin_write", begin_after_another_write)
     response = await send(await connect(node), build_request("PUT", "k", f"If-Unmodified-Since: {LATER}"))
     assert response.status == 412
     assert node.records[b"k"].value == b"2"

@@ -49,9 +49,9 @@ async def test_connection_with_a_stalled_body_is_evicted_when_all_connections_ar
         writer.close()
 
 
-async def test_connection_error_in_the_backend_is_not_mistaken_for_a_client_disconnect(node: HttpNode) -> None:
+async def test_connection_error_in_the_cluster_is_not_mistaken_for_a_client_disconnect(node: HttpNode) -> None:
     """The write may have been applied, so the response must report an unknown outcome."""
-    node.backend.next_outcome = ConnectionResetError()
+    node.operations.next_outcome = ConnectionResetError()
     response = await node.request("DELETE", "/v1/kv/k")
     assert (response.status, response.json["code"], response.json["outcome"]) == (500, "internal", "unknown")
 

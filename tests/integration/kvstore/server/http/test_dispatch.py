@@ -22,7 +22,7 @@ async def test_every_route_rejects_a_foreign_host_or_origin(node: HttpNode, head
         for status, _, body in await send_both_ways(node, method, path, route, headers):
             assert status == 403, (method, path)
             assert method == "HEAD" or json.loads(body)["code"] == "forbidden"
-    assert not node.backend.requests
+    assert not node.operations.requests
 
 
 async def test_overloaded_node_admits_only_vital_routes(start_node: StartNode) -> None:
@@ -32,7 +32,7 @@ async def test_overloaded_node_admits_only_vital_routes(start_node: StartNode) -
         for status, raw_headers, _ in await send_both_ways(node, method, path, route, "Host: localhost"):
             assert (status == 503) is (route.kind != VITAL), (method, path)
             assert (b"\r\nRetry-After: 1\r\n" in raw_headers) is (route.kind != VITAL), (method, path)
-    assert len(node.backend.requests) == 1
+    assert len(node.operations.requests) == 1
     node.resume()
 
 

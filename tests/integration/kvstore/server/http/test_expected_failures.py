@@ -107,7 +107,7 @@ async def test_write_to_a_hot_key_is_rejected_as_overloaded(
     node: HttpNode, method: str, body: bytes, headers: str
 ) -> None:
     set_clock(node, 0.0)
-    node.backend.next_outcome = OVERLOADED
+    node.operations.next_outcome = OVERLOADED
     assert (await node.request("PUT", "/v1/kv/hot", data=b"v")).status == 503
     for response in await send_twice(node, method, "/v1/kv/hot", headers, body):
         problem = json.loads(response.body)
@@ -115,7 +115,7 @@ async def test_write_to_a_hot_key_is_rejected_as_overloaded(
     calls = json.dumps([[method, "/v1/kv/hot"]]).encode()
     for response in await send_twice(node, "POST", "/v1/calls", "Content-Type: application/json\r\n", calls):
         assert json.loads(response.body)[1] == 503
-    assert len(node.backend.requests) == 1
+    assert len(node.operations.requests) == 1
 
 
 @WITH_AND_WITHOUT_HISTORY

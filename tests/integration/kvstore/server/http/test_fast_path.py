@@ -98,10 +98,10 @@ async def test_first_request_of_a_connection_can_take_the_fast_path(node: HttpNo
 async def test_pipelined_requests_wait_for_a_first_request_on_the_fast_path(node: HttpNode, disconnects: bool) -> None:
     warm = await connect(node)
     await send(warm, put(b"k", b"v"))
-    call_count = len(node.backend.requests)
+    call_count = len(node.operations.requests)
     node.pause_commits()
     stream = await connect_with_request_waiting(node, put(b"k", b"v"))
-    await node.backend.wait_for_calls(call_count + 1)
+    await node.operations.wait_for_calls(call_count + 1)
     stream[1].write(GET + LIVEZ)
     if disconnects:
         stream[1].transport.abort()
@@ -110,7 +110,7 @@ async def test_pipelined_requests_wait_for_a_first_request_on_the_fast_path(node
         await wait_until(lambda: in_flight(node) == 0)
         return
     await send(warm, LIVEZ)  # Give the server time to read the pipelined requests.
-    assert len(node.backend.requests) == call_count + 1
+    assert len(node.operations.requests) == call_count + 1
     node.resume()
     assert [(await read_response(stream)).status for _ in range(3)] == [200] * 3
 
@@ -134,14 +134,14 @@ class RecordingTransport(asyncio.Transport):
 async def test_aiohttp_task_does_not_start_a_second_request_while_the_first_is_in_flight(node: HttpNode) -> None:
     warm = await connect(node)
     await send(warm, put(b"k", b"v"))
-    call_count = len(node.backend.requests)
-    node.backend.hold_outcomes()
+    call_count = len(node.operations.requests)
+    node.operations.hold_outcomes()
     server_connection = node.server._listener()
     transport = RecordingTransport()
     server_connection.connection_made(transport)
     server_connection.data_received(put(b"k", b"v"))
     server_connection.data_received(LIVEZ)
-    await node.backend.wait_for_calls(call_count + 1)
+    await node.operations.wait_for_calls(call_count + 1)
     await send(warm, LIVEZ)  # Let many event loop iterations pass.
     assert transport.written == []
     node.resume()
@@ -219,7 +219,7 @@ async def test_pipelined_requests_wait_for_the_request_in_flight(node: HttpNode)
     assert await is_live(node)
     stream[1].write(put(b"k", b"2") + GET)
     assert await is_live(node)
-    assert len(node.backend.requests) == 1
+    assert len(node.operations.requests) == 1
     node.resume()
     responses = [await read_response(stream) for _ in range(4)]
     assert [status for status, _, _ in responses] == [200] * 4
@@ -239,7 +239,7 @@ async def test_many_pipelined_and_sequential_requests_are_served_in_order(node: 
     assert tasks == []
     stream[1].write(GET.replace(b"/k ", b"/k7 ") * 100)
     assert [(await read_response(stream)).body for _ in range(100)] == [b"7"] * 100
-    seen = [request.key for request in node.backend.requests[:100]]
+    seen = [request.key for request in node.operations.requests[:100]]
     assert seen == [b"k%d" % number for number in range(100)]
 
 
@@ -389,7 +389,7 @@ async def test_busy_connection_is_not_closed_by_the_idle_timeout(
     await wait_until(lambda: connections(node) == 0)
     node.pause_commits()
     stream = await connect_with_request_waiting(node, put(b"k", b"1", b"X-New: 1\r\n" if is_first else b""))
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     so_far = idle_checks
     await wait_until(lambda: idle_checks >= so_far + 3)
     assert connections(node) == 1
@@ -499,7 +499,7 @@ async def test_no_further_request_starts_while_a_client_does_not_read(node: Http
     await node.store(b"k", LARGE)
     await node.store(b"small", b"1")
     stream = await connect_without_reading(node, GET, GET, b"GET /v1/kv/small" + VERSION_AND_HOST + b"\r\n")
-    assert len(node.backend.requests) == 1
+    assert len(node.operations.requests) == 1
     assert (await read_response(stream)).body == LARGE
     assert (await read_response(stream)).body == LARGE
     assert (await read_response(stream)).body == b"1"
@@ -508,13 +508,13 @@ async def test_no_further_request_starts_while_a_client_does_not_read(node: Http
 
 async def test_request_pipelined_before_a_large_response_waits_until_the_client_reads(node: HttpNode) -> None:
     await node.store(b"k", LARGE)
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     stream = await connect_without_reading(node, GET, GET)
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     node.resume()
     await wait_until(lambda: in_flight(node) == 0)
     assert await is_live(node)
-    assert len(node.backend.requests) == 1
+    assert len(node.operations.requests) == 1
     assert [(await read_response(stream)).body, (await read_response(stream)).body] == [LARGE, LARGE]
 
 
@@ -548,18 +548,18 @@ async def test_client_that_reads_late_gets_the_whole_response(node: HttpNode, he
         (put(b"k", b"hello"), "unknown", "The write may have been applied"),
     ],
 )
-async def test_backend_exception_returns_500_with_the_outcome_and_advice(
+async def test_exception_in_the_cluster_returns_500_with_the_outcome_and_advice(
     node: HttpNode, request_bytes: bytes, outcome: str, advice: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stream = await connect(node)
-    node.backend.next_outcome = ValueError("a bug in the backend")
+    node.operations.next_outcome = ValueError("a bug in the cluster")
     status, raw_headers, body = await send(stream, request_bytes)
     document = json.loads(body)
     assert (status, document["code"], document["outcome"]) == (500, "internal", outcome)
     assert advice in document["detail"]
     assert document["request_id"] in document["detail"]
     assert b"X-Request-Id: " + document["request_id"].encode() in raw_headers
-    assert "a bug in the backend" in capsys.readouterr().out
+    assert "a bug in the cluster" in capsys.readouterr().out
     assert (body_bytes(node), in_flight(node)) == (0, 0)
     assert (await send(stream, put(b"k", b"v"))).status == 200
 
@@ -568,7 +568,7 @@ async def test_backend_exception_returns_500_with_the_outcome_and_advice(
 async def test_exception_after_the_response_is_ignored(
     node: HttpNode, times: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin = node.backend.begin_write
+    begin = node.operations.begin_write
 
     def begin_and_fail(request: WriteRequest, on_outcome: Callable[[WriteOutcome], None], _: object) -> None:
         begin(request, lambda _: None)
@@ -576,7 +576,7 @@ async def test_exception_after_the_response_is_ignored(
             on_outcome(WriteOk(STORED_VERSION, 1, ("n1",)))
         raise ValueError("too late")
 
-    monkeypatch.setattr(node.backend, "begin_write", begin_and_fail)
+    monkeypatch.setattr(node.operations, "begin_write", begin_and_fail)
     stream = await connect(node)
     assert (await send(stream, put(b"k", b"hello"))).status == 200
     assert (body_bytes(node), in_flight(node)) == (0, 0)
@@ -587,13 +587,13 @@ async def test_exception_after_the_response_is_ignored(
 async def test_outcome_that_arrives_after_an_exception_is_ignored(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin = node.backend.begin_write
+    begin = node.operations.begin_write
 
     def begin_and_fail(request: WriteRequest, on_outcome: Callable[[WriteOutcome], None], _: object) -> None:
         begin(request, on_outcome)
         raise ValueError("too early")
 
-    monkeypatch.setattr(node.backend, "begin_write", begin_and_fail)
+    monkeypatch.setattr(node.operations, "begin_write", begin_and_fail)
     stream = await send_and_hold(node, put(b"k", b"hello"))
     assert (await read_response(stream)).status == 500
     assert (body_bytes(node), in_flight(node)) == (0, 0)
@@ -638,7 +638,7 @@ async def test_body_bytes_are_counted_only_while_the_body_is_held(
     stream = await asyncio.open_connection("127.0.0.1", node.port)
     stream[1].write(request_bytes)
     if status in (200, 412):
-        await node.backend.wait_for_calls(2)
+        await node.operations.wait_for_calls(2)
         assert body_bytes(node) == 2_500
         node.resume()
         assert (await read_response(stream)).status == status

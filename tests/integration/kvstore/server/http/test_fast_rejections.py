@@ -41,12 +41,12 @@ async def saturated_node(start_node: StartNode, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(controller, "BURST", SHORT_QUEUE)
     node.server.service.overload.writes._reset_limits()
     node.server.service.overload.writes._window_ends_s = float("inf")  # Keep the limit from adapting.
-    call_count = len(node.backend.requests)
-    node.backend.hold_outcomes()
+    call_count = len(node.operations.requests)
+    node.operations.hold_outcomes()
     streams = [await connect(node) for _ in range(SHORT_QUEUE)]
     for _, writer in streams:
         writer.write(PUT)
-    await node.backend.wait_for_calls(call_count + SHORT_QUEUE)
+    await node.operations.wait_for_calls(call_count + SHORT_QUEUE)
     yield node
     node.resume()
     for stream in [*streams, warm]:

@@ -133,7 +133,7 @@ async def test_malformed_fence_is_rejected(node: HttpNode, where: str) -> None:
             problem = await in_batch(node, {"op": "get", "key": "k", "fence": fence})
         assert (problem["status"], problem["code"], problem["outcome"]) == (400, "bad-fence", outcome), fence
         assert problem["detail"].endswith(ending), fence
-    assert node.backend.requests == []
+    assert node.operations.requests == []
 
 
 async def test_repeated_fence_header_is_rejected(node: HttpNode) -> None:
@@ -143,7 +143,7 @@ async def test_repeated_fence_header_is_rejected(node: HttpNode) -> None:
         response = await node.request(method, "/v1/kv/k", headers=headers)
         assert (response.status, response.json["code"]) == (400, "bad-fence")
         assert "more than once" in response.json["detail"]
-    assert node.backend.requests == []
+    assert node.operations.requests == []
 
 
 @pytest.mark.parametrize("level", ["weak", "eventual"])
@@ -161,7 +161,7 @@ async def test_fencing_token_requires_strong_consistency(node: HttpNode, level: 
     read = await get(node, "lock=7", query)
     assert (read.status, read.json["code"], read.json["outcome"]) == (400, "needs-strong", "none")
     assert (await in_batch(node, operation | {"op": "get"}, query))["code"] == "needs-strong"
-    assert node.backend.requests == []
+    assert node.operations.requests == []
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ async def test_routes_without_fencing_reject_the_fence_header(node: HttpNode, me
     response = await node.request(method, path, data=data, headers=headers)
     assert response.status == 400
     assert response.json["code"] == "bad-fence"
-    assert node.backend.requests == []
+    assert node.operations.requests == []
 
 
 async def in_batch(node: HttpNode, operation: dict[str, Any], query: str = "") -> dict[str, Any]:
@@ -306,7 +306,7 @@ async def test_fenced_read_uses_the_requested_read_quorum(node_of_three: HttpNod
 async def test_failed_fenced_read_reports_its_cause(
     node: HttpNode, outcome: Any, status: int, code: str, words: str
 ) -> None:
-    node.backend.next_outcome = outcome
+    node.operations.next_outcome = outcome
     response = await get(node, "lock=7")
     assert (response.status, response.json["code"], response.json["outcome"]) == (status, code, "none")
     assert words in response.json["detail"]
@@ -324,7 +324,7 @@ async def test_key_with_the_maximum_number_of_locks_rejects_another_lock(node: H
 
 
 async def test_write_is_not_applied_if_its_fencing_token_cannot_be_checked(node: HttpNode) -> None:
-    node.backend.next_outcome = ReplicasUnavailable(2, 1, ("n1",), "the lock's register can't be read")
+    node.operations.next_outcome = ReplicasUnavailable(2, 1, ("n1",), "the lock's register can't be read")
     response = await put(node, "lock=7")
     assert (response.status, response.json["code"], response.json["outcome"]) == (
         503,

@@ -98,17 +98,17 @@ async def test_invalid_key_is_rejected(node: HttpNode, method: str) -> None:
         response = await node.request(method, f"/v1/kv/{path}")
         assert (response.status, response.json["code"]) == (400, "bad-key"), path
         assert response.json["outcome"] == ("none" if method == "GET" else "not-applied"), path
-    assert node.backend.requests == []
+    assert node.operations.requests == []
 
 
 @pytest.mark.parametrize("level", list(Level))
-async def test_consistency_quorum_and_timeout_parameters_reach_the_backend(
+async def test_consistency_quorum_and_timeout_parameters_reach_the_cluster(
     node_without_quorum: HttpNode, level: Level
 ) -> None:
     node = node_without_quorum
     await node.request("PUT", f"/v1/kv/k?consistency={level}&w=all&timeout=250ms", data=b"v")
     await node.request("GET", f"/v1/kv/k?r=2&timeout=1m&consistency={level}")
-    write, read = node.backend.requests
+    write, read = node.operations.requests
     assert (write.level, write.needed, write.timeout_s) == (level, 3, 0.25)
     assert (read.level, read.needed, read.timeout_s) == (level, 2, 60.0)
 
@@ -180,7 +180,7 @@ async def test_conditional_write_succeeds_only_if_its_condition_holds(node: Http
         ("GET", "?consistancy=weak", {}, "bad-parameter"),
     ],
 )
-async def test_invalid_header_or_parameter_is_rejected_before_it_reaches_the_backend(
+async def test_invalid_header_or_parameter_is_rejected_before_it_reaches_the_cluster(
     node_without_quorum: HttpNode, method: str, query: str, headers: dict[str, str], code: str
 ) -> None:
     node = node_without_quorum  # The rows about r and w need three replicas.
@@ -193,7 +193,7 @@ async def test_invalid_header_or_parameter_is_rejected_before_it_reaches_the_bac
     assert response.json["request_id"] == response.headers["X-Request-Id"]
     assert response.headers["Content-Type"] == "application/problem+json"
     assert 'n=3, acks=0, replicas="", coordinator="n1", epoch=1' in response.headers["KV-Receipt"]
-    assert node.backend.requests == []
+    assert node.operations.requests == []
 
 
 @pytest.mark.parametrize(("method", "outcome"), [("GET", "none"), ("PUT", "not-applied"), ("DELETE", "not-applied")])
@@ -247,7 +247,7 @@ INJECTED_VERSION = 0x016A40D100000000
 async def test_each_write_failure_maps_to_its_status_and_problem_document(
     node: HttpNode, outcome: Any, status: int, expected: dict[str, Any]
 ) -> None:
-    node.backend.next_outcome = outcome
+    node.operations.next_outcome = outcome
     response = await node.request("PUT", "/v1/kv/k", data=b"v")
     assert response.status == status
     assert expected.items() <= response.json.items()
@@ -273,7 +273,7 @@ async def test_each_write_failure_maps_to_its_status_and_problem_document(
 async def test_each_read_failure_maps_to_its_status_and_problem_document(
     node: HttpNode, outcome: Any, status: int, expected: dict[str, Any]
 ) -> None:
-    node.backend.next_outcome = outcome
+    node.operations.next_outcome = outcome
     response = await node.request("GET", "/v1/kv/k")
     assert response.status == status
     assert expected.items() <= response.json.items()
@@ -299,13 +299,13 @@ async def test_each_read_failure_maps_to_its_status_and_problem_document(
 async def test_failure_detail_says_how_many_replicas_replied(
     node: HttpNode, method: str, outcome: Any, words: str
 ) -> None:
-    node.backend.next_outcome = outcome
+    node.operations.next_outcome = outcome
     assert (await node.request(method, "/v1/kv/k")).json["detail"].startswith(words)
 
 
 async def test_receipt_counts_acknowledgements_beyond_the_quorum(node_without_quorum: HttpNode) -> None:
     node = node_without_quorum
-    node.backend.next_outcome = WriteOk(INJECTED_VERSION, 3, ("n1", "n2", "n3"))
+    node.operations.next_outcome = WriteOk(INJECTED_VERSION, 3, ("n1", "n2", "n3"))
     response = await node.request("PUT", "/v1/kv/k?consistency=weak&w=1", data=b"v")
     assert response.json["acks"] == 3
     assert response.headers["KV-Receipt"] == (
@@ -373,7 +373,7 @@ async def test_large_value_round_trips(start_node: StartNode) -> None:
 
 
 async def test_receipt_reports_a_hinted_write(node: HttpNode) -> None:
-    node.backend.next_outcome = WriteOk(INJECTED_VERSION, 1, ("n1",), hinted=True)
+    node.operations.next_outcome = WriteOk(INJECTED_VERSION, 1, ("n1",), hinted=True)
     response = await node.request("PUT", "/v1/kv/k?consistency=eventual", data=b"v")
     assert response.headers["KV-Receipt"] == (
         'consistency=eventual, n=1, needed=1, acks=1, replicas="n1", coordinator="n1", epoch=1, hinted=1'
@@ -388,7 +388,7 @@ async def test_hot_key_is_rejected_without_asking_its_primary_again(
     monkeypatch.setattr(overload, "HOT_SHARE", 3600.0)
     # The first rejection does not mark the key as hot, because its expected wait is longer than the request's timeout.
     for wait_s, expected_status in ((60.0, 200), (1.0, 503)):
-        node.backend.next_outcome = NodeOverloaded(wait_s)
+        node.operations.next_outcome = NodeOverloaded(wait_s)
         assert (await node.request("PUT", "/v1/kv/hot", data=b"v")).status == 503
         response = await node.request("PUT", "/v1/kv/hot", data=b"v")
         assert response.status == expected_status
@@ -399,7 +399,7 @@ async def test_hot_key_is_rejected_without_asking_its_primary_again(
 
 
 async def test_hot_key_is_accepted_again_after_a_short_time(node: HttpNode) -> None:
-    node.backend.next_outcome = NodeOverloaded(1.0)
+    node.operations.next_outcome = NodeOverloaded(1.0)
     assert (await node.request("PUT", "/v1/kv/hot", data=b"v")).status == 503
     while (await node.request("PUT", "/v1/kv/hot", data=b"v")).status != 200:
         pass

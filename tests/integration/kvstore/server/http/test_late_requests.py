@@ -127,7 +127,7 @@ async def test_weak_write_in_flight_waits_for_a_node_that_has_closed_its_port(
     async with kvstore.connect(endpoints, timeout=TIMEOUT_S, routing=False) as client:
         node.pause_commits()
         write = asyncio.create_task(client.put("k", "v", consistency="weak"))
-        await node.backend.wait_for_calls(1)
+        await node.operations.wait_for_calls(1)
         stopping = asyncio.create_task(node.server.stop(TIMEOUT_S))
         await wait_until(lambda: len(failed_probes) > 1 or write.done())
         node.resume()
@@ -171,7 +171,7 @@ async def test_streamed_response_that_ends_during_shutdown_is_followed_by_503(no
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     writer.write(blocking.encode_request(Call("POST", CALLS, JSON, body), "localhost", {}))
     assert b"chunked" in await reader.readuntil(b"\r\n\r\n")
-    await node.backend.wait_for_calls(2)
+    await node.operations.wait_for_calls(2)
     await stop_and_resume_while_draining(node)
     assert b"\r\n0\r\n\r\nHTTP/1.1 503" in await reader.read()
     writer.close()
@@ -283,7 +283,7 @@ async def test_no_503_follows_a_response_that_closes_the_connection(node: HttpNo
     node.pause_commits()
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     writer.write(blocking.encode_request(Call("PUT", "/v1/kv/k", {}, b"v"), "localhost", {}))
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     await stop_and_resume_while_draining(node)
     assert re.findall(rb"HTTP/1.1 \d+", await reader.read()) == [b"HTTP/1.1 200"]
     writer.close()

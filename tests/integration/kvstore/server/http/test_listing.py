@@ -52,12 +52,12 @@ async def test_listing_shows_version_size_and_content_type(node: HttpNode) -> No
     assert valued == item | {"value_base64": base64.b64encode(b"\x00\xff").decode()}
 
 
-async def test_query_parameters_reach_the_backend(node_without_quorum: HttpNode) -> None:
+async def test_query_parameters_reach_the_cluster(node_without_quorum: HttpNode) -> None:
     node = node_without_quorum
     await node.request(
         "GET", "/v1/kv?prefix=%25_%C3%A9&after=x%20y&limit=7&values=true&consistency=weak&r=2&timeout=1s"
     )
-    (request,) = node.backend.requests
+    (request,) = node.operations.requests
     assert (request.prefix, request.after, request.limit, request.values) == ("%_\u00e9".encode(), b"x y", 7, True)
     assert (request.level, request.needed, request.timeout_s) == ("weak", 2, 1.0)
 
@@ -71,11 +71,11 @@ async def test_invalid_query_parameter_is_rejected(node: HttpNode, query: str) -
     response = await node.request("GET", f"/v1/kv?{query}")
     assert (response.status, response.json["code"]) == (400, "bad-parameter")
     assert response.json["parameter"]
-    assert node.backend.requests == []
+    assert node.operations.requests == []
 
 
 async def test_listing_that_times_out_returns_504(node: HttpNode) -> None:
-    node.backend.next_outcome = TimedOut(2, 1, ("n1",))
+    node.operations.next_outcome = TimedOut(2, 1, ("n1",))
     response = await node.request("GET", "/v1/kv")
     assert (response.status, response.json["code"], response.json["got"]) == (504, "timeout", 1)
     assert (await node.request("GET", "/v1/kv")).json == {"keys": []}

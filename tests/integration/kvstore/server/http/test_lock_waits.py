@@ -256,12 +256,12 @@ async def test_shutdown_ends_all_waits_at_once(node: HttpNode) -> None:
 
 async def test_stopping_node_accepts_no_new_waiters(node: HttpNode) -> None:
     await acquire(node)
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     pipelined_reader, pipelined = await asyncio.open_connection("127.0.0.1", node.port)
     pipelined.write(b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n" + acquire_request("w2"))
     slow_reader, slow = await asyncio.open_connection("127.0.0.1", node.port)
     slow.write(acquire_request("w3")[:-10])
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     await wait_until(lambda: metric(node, "kvstore_requests_in_flight") == 2)
     stopping = asyncio.create_task(node.server.stop(10))
     await asyncio.sleep(0)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeRefused, ChangeUnavailable, ChangeUnknown
-from kvstore.server.backend.cluster_view import ClusterView
+from kvstore.server.member.cluster_view import ClusterView
 from tests.integration.kvstore.server.http.fault_injector import FaultInjector
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 
@@ -22,8 +22,8 @@ JSON = {"Content-Type": "application/json"}
 @pytest.fixture
 def admin(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> FaultInjector:
     """Wrap the node's membership service, to record its calls and inject their outcomes."""
-    monkeypatch.setattr(node.backend, "admin", FaultInjector(node.cluster.admin))
-    return node.backend.admin
+    monkeypatch.setattr(node.operations, "admin", FaultInjector(node.cluster.admin))
+    return node.operations.admin
 
 
 async def test_request_body_is_passed_to_the_membership_service(node: HttpNode, admin: FaultInjector) -> None:
@@ -92,4 +92,4 @@ async def test_quorum_size_is_computed_after_the_body_has_arrived(
 
     response = await node.request(method, path, data=late_body(), headers=JSON, expect100=True)
 
-    assert (response.status, node.backend.requests[0].needed) == (200, 2)
+    assert (response.status, node.operations.requests[0].needed) == (200, 2)

@@ -26,11 +26,11 @@ async def saturated_node(start_node: StartNode, monkeypatch: pytest.MonkeyPatch)
     """Return a node that has two writes in flight, which is its admission limit."""
     monkeypatch.setattr(controller, "BURST", 2)
     node = await start_node()
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     writers = [(await asyncio.open_connection("127.0.0.1", node.port))[1] for _ in range(2)]
     for number, writer in enumerate(writers):
         writer.write(PUT % b"k%d" % number)
-    await node.backend.wait_for_calls(2)
+    await node.operations.wait_for_calls(2)
     yield node
     for writer in writers:
         writer.close()
@@ -54,7 +54,7 @@ async def test_rejected_write_is_not_applied_and_has_retry_after(
     assert response.json["retry_after_s"] == int(response.headers["Retry-After"])
     assert response.json["request_id"] == response.headers["X-Request-Id"]
     assert "acks=0" in response.headers["KV-Receipt"]
-    assert len(saturated_node.backend.requests) == 2
+    assert len(saturated_node.operations.requests) == 2
     assert metric(saturated_node, 'kvstore_requests_refused_total{reason="slow"}') == 1
 
 
@@ -75,7 +75,7 @@ async def test_rejected_client_keeps_its_connection_and_request_id(saturated_nod
 
 async def test_reads_locks_and_status_routes_work_while_writes_are_rejected(saturated_node: HttpNode) -> None:
     read = asyncio.create_task(saturated_node.request("GET", "/v1/kv/k"))
-    await saturated_node.backend.wait_for_calls(3)
+    await saturated_node.operations.wait_for_calls(3)
     for path in ("/livez", "/readyz", "/metrics", "/v1/cluster", "/openapi.json"):
         assert (await saturated_node.request("GET", path)).status == 200, path
     assert (await saturated_node.request("POST", "/v1/locks/l", json={"owner": "a", "ttl": "1s"})).status == 201
@@ -90,9 +90,9 @@ async def test_renewals_and_releases_are_never_rejected(
     """A rejected renewal would cost the holder its lock, and a rejected release would keep other clients waiting."""
     node = await start_node(requests_in_flight_max=1)
     lock = (await node.request("POST", f"{path}l", json={owner_field: "a", "ttl": "60s"})).json
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     hanging = asyncio.create_task(node.request("GET", "/v1/kv/k"))
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     monkeypatch.setattr(controller, "BURST", 0)
     node.server.service.overload.locks._reset_limits()
     assert (await node.request("POST", f"{path}m", json={owner_field: "a", "ttl": "60s"})).status == 503
@@ -137,7 +137,7 @@ async def test_strong_write_that_cannot_meet_its_deadline_is_rejected_up_front(n
     assert (rejected.status, rejected.json["code"], rejected.json["outcome"]) == (503, "overloaded", "not-applied")
     assert "Retry-After" in rejected.headers
     assert (await node.request("DELETE", "/v1/kv/k?timeout=900ms")).status == 503
-    assert not node.backend.requests
+    assert not node.operations.requests
     assert metric(node, 'kvstore_requests_refused_total{reason="deadline"}') == 2
     for path in ("/v1/kv/k", "/v1/kv/k?timeout=2s", "/v1/kv/k?timeout=900ms&consistency=eventual"):
         assert (await node.request("PUT", path, data=b"v")).status == 200, path
@@ -147,7 +147,7 @@ async def test_strong_read_that_cannot_meet_its_deadline_is_rejected_up_front(no
     simulate_slow_queue(node.server.service.overload.reads, 1.0)
     rejected = await node.request("GET", "/v1/kv/k?timeout=900ms")
     assert (rejected.status, rejected.json["code"], rejected.json["outcome"]) == (503, "overloaded", "none")
-    assert not node.backend.requests
+    assert not node.operations.requests
     for path in ("/v1/kv/k", "/v1/kv/k?timeout=900ms&consistency=weak"):
         assert (await node.request("GET", path)).status == 404, path
 

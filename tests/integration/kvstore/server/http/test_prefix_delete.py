@@ -45,22 +45,22 @@ async def test_page_that_was_read_ahead_is_left_to_the_next_request(
 
 
 async def test_failed_delete_ends_the_request_after_its_page(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.backend.next_outcome = Unknown(1, 0, (), None)
-    monkeypatch.setattr(node.backend, "list", node.backend.real.list)  # The listing must not use up that outcome.
+    node.operations.next_outcome = Unknown(1, 0, (), None)
+    monkeypatch.setattr(node.operations, "list", node.operations.real.list)  # The listing must not use up that outcome.
     problem = (await node.request("DELETE", "/v1/kv?prefix=p/")).json
     assert (problem["code"], problem["deleted"]) == ("outcome-unknown", 9)
     assert await remaining_keys(node) == [KEYS[0], *KEYS[10:], "q"]
 
 
 async def test_delete_rejected_for_overload_is_retried(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.backend.next_outcome = NodeOverloaded(1.0)
-    monkeypatch.setattr(node.backend, "list", node.backend.real.list)
+    node.operations.next_outcome = NodeOverloaded(1.0)
+    monkeypatch.setattr(node.operations, "list", node.operations.real.list)
     assert (await node.request("DELETE", "/v1/kv?prefix=p/&timeout=1m")).json == {"deleted": 25}
     assert await remaining_keys(node) == ["q"]
 
 
 async def test_failed_listing_reports_that_nothing_was_deleted(node: HttpNode, node_without_quorum: HttpNode) -> None:
-    node.backend.next_outcome = TimedOut(1, 0, ())
+    node.operations.next_outcome = TimedOut(1, 0, ())
     for failing, code in ((node_without_quorum, "quorum-unavailable"), (node, "timeout")):
         problem = (await failing.request("DELETE", "/v1/kv?prefix=p/")).json
         assert problem["code"] == code
@@ -74,4 +74,4 @@ async def test_pages_grow_up_to_their_limit_while_they_are_quick(
         monkeypatch.setattr(prefixes, name, value)
     assert (await node.request("DELETE", "/v1/kv?prefix=p/&timeout=30s")).json == {"deleted": 25}
     # The second page is requested before the first has been deleted.
-    assert [call[1].limit for call in node.backend.calls if call[0] == "list"] == [2, 2, 8, 8, 8]
+    assert [call[1].limit for call in node.operations.calls if call[0] == "list"] == [2, 2, 8, 8, 8]

@@ -19,24 +19,24 @@ PATH = "/v1/kv/k"
 
 
 async def test_retry_on_the_same_connection_uses_the_ticket_from_the_conflict(node: HttpNode) -> None:
-    node.backend.next_outcome = CONFLICT
+    node.operations.next_outcome = CONFLICT
     rejection = await node.request("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"'})
     assert (rejection.status, rejection.json["turn"]) == (412, 1234)
-    node.backend.every_outcome = Conflict(7, 1, ("n1",))  # A real conflict would issue a new ticket.
+    node.operations.every_outcome = Conflict(7, 1, ("n1",))  # A real conflict would issue a new ticket.
     for expected in (1234, 0):
         await node.request("PUT", "/v1/kv/other", data="a", headers={"If-Match": f'"{STALE}"'})
-        assert node.backend.requests[-1].queue_ticket == 0, "a queue ticket applies to only one key"
+        assert node.operations.requests[-1].queue_ticket == 0, "a queue ticket applies to only one key"
         await node.request("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"'})
-        assert node.backend.requests[-1].queue_ticket == expected
+        assert node.operations.requests[-1].queue_ticket == expected
 
 
 async def test_ticket_in_the_request_header_overrides_the_remembered_ticket(node: HttpNode) -> None:
     """Several clients may share one connection."""
-    node.backend.next_outcome = CONFLICT
+    node.operations.next_outcome = CONFLICT
     await node.request("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"'})
     for text in ("0", "99"):
         await node.request("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"', "KV-Turn": text})
-        assert node.backend.requests[-1].queue_ticket == int(text)
+        assert node.operations.requests[-1].queue_ticket == int(text)
     rejection = await node.request("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"', "KV-Turn": "first"})
     assert (rejection.status, rejection.json["outcome"]) == (400, "not-applied")
 
@@ -46,7 +46,7 @@ async def test_client_keeps_a_separate_ticket_for_each_task_and_thread(node: Htt
 
     def inject_conflict() -> int:
         ticket = next(tickets)
-        node.backend.next_outcome = Conflict(7, 2, ("n1",), queue_ticket=ticket)
+        node.operations.next_outcome = Conflict(7, 2, ("n1",), queue_ticket=ticket)
         return ticket
 
     async def try_twice(client: kvstore.AsyncClient, rejected: asyncio.Event, others: asyncio.Event) -> None:
@@ -72,7 +72,7 @@ async def test_client_keeps_a_separate_ticket_for_each_task_and_thread(node: Htt
         await asyncio.gather(first, try_twice(client, second_rejected, second_rejected))
     with kvstore.connect(f"127.0.0.1:{node.port}") as blocking:
         await asyncio.to_thread(try_twice_blocking, blocking)
-    assert {request.value: request.queue_ticket for request in node.backend.requests} == {
+    assert {request.value: request.queue_ticket for request in node.operations.requests} == {
         b"": 0,
         b"5": 5,
         b"6": 6,

@@ -151,7 +151,7 @@ async def test_rejected_retry_of_a_write_with_an_unknown_outcome_stays_unknown(n
     token = await create_token(node, *ALL, rate="1/s")
     set_clock(node, time.monotonic())
     async with kvstore.connect(f"http://127.0.0.1:{node.port}", token=token, timeout=1) as client:
-        node.backend.next_outcome = RuntimeError("the first attempt ends with status 500")
+        node.operations.next_outcome = RuntimeError("the first attempt ends with status 500")
         with pytest.raises(kvstore.OutcomeUnknown, match="429") as lost:
             await client.put("k", "v")
         key = lost.value.fields["idempotency_key"]

@@ -248,7 +248,7 @@ async def test_pipelined_requests_get_their_responses_in_order(node: HttpNode) -
     response = await exchange(node.port, b"".join(put % (i, i) for i in range(5)) + last)
     assert response.count(b"HTTP/1.1 200 OK") == 6
     assert response.endswith(b"\r\n\r\n3")
-    assert [request.key for request in node.backend.requests[:5]] == [b"k%d" % i for i in range(5)]
+    assert [request.key for request in node.operations.requests[:5]] == [b"k%d" % i for i in range(5)]
 
 
 async def test_body_of_a_rejected_request_is_never_parsed_as_the_next_request(node: HttpNode) -> None:

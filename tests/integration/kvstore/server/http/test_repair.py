@@ -15,12 +15,12 @@ async def test_repair_finds_a_difference_and_names_the_unreachable_replica(start
     await node.store(b"k", b"only on n1")
     partition = partition_of(b"k", 64)
     response = await node.request("POST", f"/v1/repair?partition={partition}&timeout=3s")
-    assert node.backend.calls == [("repair", partition, 3.0)]
+    assert node.operations.calls == [("repair", partition, 3.0)]
     assert (response.status, response.json["differed"], response.json["unreachable"]) == (200, 1, ["n3"])
 
 
 async def test_repair_response_has_every_field_of_the_report(node_without_quorum: HttpNode) -> None:
-    node_without_quorum.backend.next_outcome = PartitionRepaired(1, 3, 1, 2, 0, 4_711, [2])
+    node_without_quorum.operations.next_outcome = PartitionRepaired(1, 3, 1, 2, 0, 4_711, [2])
     response = await node_without_quorum.request("POST", "/v1/repair?partition=7")
     assert response.status == 200
     assert response.json == {
@@ -44,7 +44,7 @@ async def test_repair_returns_503_if_no_replica_can_run_it(node_without_quorum: 
 async def test_invalid_partition_is_rejected(node: HttpNode, query: str) -> None:
     response = await node.request("POST", f"/v1/repair{query}")
     assert (response.status, response.json["code"]) == (400, "bad-parameter")
-    assert not node.backend.requests
+    assert not node.operations.requests
 
 
 async def test_repair_route_accepts_only_post(node: HttpNode) -> None:

@@ -8,9 +8,9 @@ import resource
 import aiohttp
 import pytest
 
-from kvstore.server.backend.cluster_view import ClusterView, MemberView
 from kvstore.server.http import server
 from kvstore.server.http.file_limits import FILES_KEPT_FREE, connections_max
+from kvstore.server.member.cluster_view import ClusterView, MemberView
 from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import metric
@@ -96,7 +96,7 @@ async def test_request_bodies_share_one_byte_limit(start_node: StartNode) -> Non
     node = await start_node(body_bytes_in_flight_max=3_000)
     node.pause_commits()
     first = asyncio.create_task(node.request("PUT", "/v1/kv/k", data=b"x" * 2_000))
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     rejected = await node.request("PUT", "/v1/kv/k", data=b"x" * 2_000)
     assert (rejected.status, rejected.json["code"]) == (503, "overloaded")
     node.resume()
@@ -119,7 +119,7 @@ async def test_shutdown_finishes_requests_in_flight_and_closes_idle_connections(
             await idle.read()
         node.pause_commits()
         write = asyncio.create_task(node.request("PUT", "/v1/kv/k", data=b"v"))
-        await node.backend.wait_for_calls(1)
+        await node.operations.wait_for_calls(1)
         url = f"http://127.0.0.1:{node.port}/v1/kv/k"
         stopping = asyncio.create_task(node.server.stop(10))
         await asyncio.sleep(0)
@@ -135,10 +135,10 @@ async def test_shutdown_finishes_requests_in_flight_and_closes_idle_connections(
 
 async def test_response_during_shutdown_has_connection_close(node: HttpNode) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-    node.backend.hold_outcomes()
+    node.operations.hold_outcomes()
     raw_headers = b" HTTP/1.1\r\nHost: localhost\r\n\r\n"
     writer.write(b"GET /v1/kv/k" + raw_headers)
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     stopping = asyncio.create_task(node.server.stop(10))
     await asyncio.sleep(0)
     node.resume()
@@ -155,7 +155,7 @@ async def test_shutdown_abandons_requests_after_the_drain_timeout(
     monkeypatch.setattr(server, "CLOSE_S", 0.05)
     node.pause_commits()
     write = asyncio.create_task(node.request("PUT", "/v1/kv/k", data=b"v"))
-    await node.backend.wait_for_calls(1)
+    await node.operations.wait_for_calls(1)
     async with asyncio.timeout(10):
         await node.server.stop(0.05)
     with pytest.raises(aiohttp.ClientError):

@@ -19,9 +19,9 @@ async def store_expiring(node: HttpNode, left_ms: int) -> None:
 
 
 @pytest.mark.parametrize(("query", "ttl_ms"), [("", 0), ("?ttl=30s", 30_000), ("?consistency=weak&ttl=1d", 86_400_000)])
-async def test_put_passes_its_ttl_to_the_backend(node: HttpNode, query: str, ttl_ms: int) -> None:
+async def test_put_passes_its_ttl_to_the_cluster(node: HttpNode, query: str, ttl_ms: int) -> None:
     assert (await node.request("PUT", f"/v1/kv/k{query}", data=b"v")).status == 200
-    (request,) = node.backend.requests
+    (request,) = node.operations.requests
     assert isinstance(request, WriteRequest)
     assert request.ttl_ms == ttl_ms
 
@@ -81,5 +81,5 @@ async def test_batch_accepts_and_reports_a_ttl(node: HttpNode) -> None:
         pytest.approx(90, abs=10),
         None,
     ]
-    writes = {request.key: request.ttl_ms for request in node.backend.requests if isinstance(request, WriteRequest)}
+    writes = {request.key: request.ttl_ms for request in node.operations.requests if isinstance(request, WriteRequest)}
     assert writes == {b"a": 90_000, b"b": 0}

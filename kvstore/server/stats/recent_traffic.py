@@ -1,4 +1,4 @@
-"""Keeps the last 15 minutes of a node's traffic in memory, and adds up the histories of all members.
+"""Keeps the last 15 minutes of a node's traffic in memory, and adds up the traffic of all members.
 
 Intervals are aligned to the wall clock, so that the intervals of different nodes cover the same time. Each interval
 keeps a latency histogram, because histograms can be added up and percentiles cannot.
@@ -18,11 +18,11 @@ from kvstore.server.stats.windows import percentiles_ms
 
 INTERVAL_S = 10
 """The length of one interval. It must not change, because nodes of different releases add up their intervals."""
-HISTORY_S = 900
-"""How far back the history goes. Longer periods are a job for Prometheus."""
+RETENTION_S = 900
+"""How long the intervals are kept. Longer periods are a job for Prometheus."""
 
 
-class HistoryPoint(msgspec.Struct, frozen=True):
+class TrafficPoint(msgspec.Struct, frozen=True):
     """The traffic of the whole cluster in the interval that starts at the Unix time `start_s`."""
 
     start_s: int
@@ -32,17 +32,17 @@ class HistoryPoint(msgspec.Struct, frozen=True):
     p99_ms: float | None
 
 
-class HistoryReport(msgspec.Struct, frozen=True):
+class TrafficReport(msgspec.Struct, frozen=True):
     """The JSON response of `GET /v1/stats/history`."""
 
     now_s: float
     interval_s: int
-    points: list[HistoryPoint]
+    points: list[TrafficPoint]
     missing: list[str]
-    """The names of the members that reported no history."""
+    """The names of the members that reported no intervals."""
 
 
-class TrafficHistory:
+class RecentTraffic:
     """Stores the number of requests, the number of errors and the latencies of one node for each recent interval."""
 
     def __init__(self) -> None:
@@ -68,24 +68,24 @@ class TrafficHistory:
         ]
 
 
-def cluster_history(members: Sequence[MemberStats], now_s: float) -> HistoryReport:
-    """Add up the histories of the members. An interval that no member has recorded is left out."""
+def cluster_traffic(members: Sequence[MemberStats], now_s: float) -> TrafficReport:
+    """Add up the intervals of the members. An interval that no member has recorded is left out."""
     requests: defaultdict[int, LatencySeries] = defaultdict(LatencySeries)
     errors: defaultdict[int, int] = defaultdict(int)
-    histories = {member.name: member.figures.history if member.figures else [] for member in members}
-    for history in histories.values():
-        for interval in history:
+    by_member = {member.name: member.figures.history if member.figures else [] for member in members}
+    for intervals in by_member.values():
+        for interval in intervals:
             requests[interval.start_s] += LatencySeries(interval.count, buckets=interval.buckets)
             errors[interval.start_s] += interval.errors
 
-    def point(start_s: int) -> HistoryPoint:
+    def point(start_s: int) -> TrafficPoint:
         seconds = min(INTERVAL_S, max(1, now_s - start_s))  # The last interval is still in progress.
         series = requests[start_s]
-        return HistoryPoint(start_s, round(series.count / seconds, 2), errors[start_s], *percentiles_ms(series))
+        return TrafficPoint(start_s, round(series.count / seconds, 2), errors[start_s], *percentiles_ms(series))
 
     points = [point(start_s) for start_s in sorted(requests) if _is_recent(start_s, now_s)]
-    return HistoryReport(now_s, INTERVAL_S, points, [name for name, history in histories.items() if not history])
+    return TrafficReport(now_s, INTERVAL_S, points, [name for name, kept in by_member.items() if not kept])
 
 
 def _is_recent(start_s: int, now_s: float) -> bool:
-    return now_s - HISTORY_S <= start_s <= now_s
+    return now_s - RETENTION_S <= start_s <= now_s

@@ -7,7 +7,7 @@ from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.auth.tokens import TableVersion
-from kvstore.server.backend.membership_state import MembershipState
+from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.record import Record
 

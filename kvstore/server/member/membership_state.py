@@ -14,9 +14,9 @@ from kvstore.cluster.membership.topology import Member, Topology, initial_topolo
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, admission_metadata, epoch_metadata
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
-from kvstore.server.backend.cluster_identity import CLUSTER, MEMBER, load_topology
-from kvstore.server.backend.joining import Joiner
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.member.cluster_identity import CLUSTER, MEMBER, load_topology
+from kvstore.server.member.joining import Joiner
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 

@@ -35,9 +35,9 @@ from kvstore.cluster.snapshots.service import SnapshotService
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
-from kvstore.server.backend.membership_state import MembershipState
-from kvstore.server.backend.token_store import NodeTokenStore
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.member.membership_state import MembershipState
+from kvstore.server.member.token_store import NodeTokenStore
 from kvstore.server.stats.collector import collect_cluster_stats
 
 STILL_FORMING = "the cluster is still starting: not all initial members have reported their zones"
@@ -47,7 +47,7 @@ Unreachable = Literal["unreachable"]
 T = TypeVar("T")
 
 
-class NodeBackend:
+class ClusterOperations:
     """The cluster operations that HTTP handlers call. Each ends within its timeout, plus one event loop iteration.
 
     Failures are returned as outcome values. An unexpected exception is a bug and gives a 500 response. Cancelling a
@@ -217,10 +217,10 @@ class NodeBackend:
         replies = await self._cluster.versions(key, timeout_s)
         return {by_node_id[node_id].name: version_of(reply) for node_id, reply in replies.items()}
 
-    async def stats(self, *, with_history: bool = False) -> StatsReport:
+    async def stats(self, *, with_traffic: bool = False) -> StatsReport:
         """Collect recent statistics from all members, and report which members are slow."""
         members = self._state.topology().members
-        return await collect_cluster_stats(self._config.name, members, self._cluster.context, with_history)
+        return await collect_cluster_stats(self._config.name, members, self._cluster.context, with_traffic)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Repair the replicas of a partition. Return the result, or the reason why the repair could not run."""
@@ -230,7 +230,7 @@ class NodeBackend:
 
 
 async def await_outcome(begin: Callable[[T, Callable[[Any], None]], None], request: T) -> Any:
-    """Call a callback-based method of NodeBackend, such as begin_read, and wait for its outcome."""
+    """Call a callback-based method of ClusterOperations, such as begin_read, and wait for its outcome."""
     outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     begin(request, partial(set_result_once, outcome))
     return await outcome

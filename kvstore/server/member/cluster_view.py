@@ -14,9 +14,9 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
-from kvstore.server.backend.broken_links import BrokenLinkView, describe_links
-from kvstore.server.backend.membership_state import MembershipState
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.member.broken_links import BrokenLinkView, describe_links
+from kvstore.server.member.membership_state import MembershipState
 
 OUTAGE_SHOWS_S = 2.5 * HEARTBEAT_INTERVAL_S
 """A peer that was already unreachable when a request began has missed a heartbeat after this long."""
