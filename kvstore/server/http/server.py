@@ -11,7 +11,7 @@ from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
 from kvstore.api.addresses import host_name
 from kvstore.cluster.link.handshake import misdirected_response
-from kvstore.cluster.link.tls_batching import BatchingTlsFactory
+from kvstore.cluster.link.tls import TlsServerLayer
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
@@ -151,7 +151,7 @@ class HttpServer:
             )
         self._tls = tls
         if tls is not None:
-            self._protocol_factory = BatchingTlsFactory(tls, self._listener, lambda _: HTTPS_ONLY)
+            self._protocol_factory = lambda: TlsServerLayer(tls, self._listener(), lambda _: HTTPS_ONLY)
         if self.service.access is not None:
             await self.service.access.keyring.load()
         http = self._config.http

@@ -10,20 +10,14 @@ import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
-from functools import cache
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import click
 
 import kvstore
-from kvstore.backends.credentials import Credentials
-from kvstore.tls.authority import Authority
 from loadtests.bench.client import FILL_BATCH, urls_of
 from loadtests.bench.many_keys.jobs import TIMEOUT_S
 from loadtests.bench.optimisations import patches
 from loadtests.bench.optimisations.workloads import WORKLOADS, Runner, Workload
-from loadtests.bench.security import tls_settings
 from loadtests.bench.systems import MeasuredSystem, kvstore_system
 from loadtests.bench.tables import start_markdown
 from loadtests.fresh_cluster import fresh_cluster
@@ -51,7 +45,7 @@ def gain_interval(rates: Rates) -> tuple[float, float]:
 
 
 async def _alternate(
-    clusters: Sequence[tuple[str, MeasuredSystem]], workload: Workload, ca: Path | None, rounds: int, seconds: float
+    clusters: Sequence[tuple[str, MeasuredSystem]], workload: Workload, rounds: int, seconds: float
 ) -> Rates:
     """Run the workload on each cluster in turn. The patches apply to this process too, because it is the client."""
 
@@ -59,13 +53,12 @@ async def _alternate(
         with patches.turned_off(name):
             return await runner.rate(seconds)
 
-    tls = Credentials(ca=str(ca)).context() if ca else None
     async with AsyncExitStack() as stack:
         runners = []
         for name, system in clusters:
             with patches.turned_off(name):
                 client = await stack.enter_async_context(kvstore.connect(urls_of(system), timeout=TIMEOUT_S))
-                runner = Runner(workload, system, client, tls)
+                runner = Runner(workload, system, client)
                 await runner.set_up()
             runners.append((name, runner))
         rates = [[await rate(name, runner) for name, runner in runners] for _ in range(WARM_UP_ROUNDS + rounds)]
@@ -73,19 +66,15 @@ async def _alternate(
 
 
 def _measure(name: str, workload: Workload, rounds: int, seconds: float) -> Rates:
-    with TemporaryDirectory(prefix="kvstore-bench-") as directory, ExitStack() as stack:
-        authority = Authority(Path(directory)) if workload.uses_tls else None
+    def settings(_: str) -> dict[str, object]:
+        return {"cache_bytes_max": "1MiB"} if workload.has_small_cache else {}
 
-        @cache  # Both clusters share the certificates, which a second call would replace.
-        def settings(node: str) -> dict[str, object]:
-            small_cache = {"cache_bytes_max": "1MiB"} if workload.has_small_cache else {}
-            return {**small_cache, **(tls_settings(authority, node) if authority else {})}
-
+    with ExitStack() as stack:
         clusters = []
         for turned_off in (patches.CONTROL, name):
             cluster = stack.enter_context(fresh_cluster(settings=settings, script=(patches.__file__, turned_off)))
             clusters.append((turned_off, kvstore_system(cluster)))
-        return asyncio.run(_alternate(clusters, workload, authority.cert if authority else None, rounds, seconds))
+        return asyncio.run(_alternate(clusters, workload, rounds, seconds))
 
 
 @click.command(context_settings={"show_default": True})

@@ -23,7 +23,6 @@ from kvstore.cluster.coordination.writing import primary
 from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.link import tls_batching
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
@@ -84,7 +83,6 @@ def _accept_first_write_only(
 PATCHES: dict[str, list[tuple[object, str, object]]] = {
     CONTROL: [],
     "header-cache": [(listener, "HeaderCache", _return_none)],
-    "tls-batching": [(tls_batching, "BATCHED_BYTES_MAX", 0)],
     "shared-requests": [(Pipeline, "_may_share", _return_false)],
     "routing": [(NodePool, "_new_router", _return_none)],
     "group-commit": [(SqliteEngine, "write", _commit_each_key)],

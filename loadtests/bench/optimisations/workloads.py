@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-import ssl
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -32,19 +31,15 @@ class Workload:
     are_keys_deleted: bool = False
     has_small_cache: bool = False
     has_node_down: bool = False
-    uses_tls: bool = False
 
 
 class Runner(KvstoreJobs):
     """Runs one workload on one cluster."""
 
-    def __init__(
-        self, workload: Workload, system: MeasuredSystem, client: kvstore.AsyncClient, tls: ssl.SSLContext | None
-    ) -> None:
+    def __init__(self, workload: Workload, system: MeasuredSystem, client: kvstore.AsyncClient) -> None:
         super().__init__(client, (), workload.keys)
         self._workload = workload
         self._system = system
-        self._tls = tls
         self._new_keys = map(key_of, itertools.count(workload.keys))
         self._http_workload = scripts.BenchWorkload(workload.keys, len(VALUE), PREFIX)
 
@@ -66,7 +61,7 @@ class Runner(KvstoreJobs):
         return await call_rate(partial(self._workload.call, self), callers, seconds)
 
     async def _http_rate(self, clients: list[scripts.Script], seconds: float | None) -> float:
-        stats = await asyncio.to_thread(run_closed_loop, self._system.addresses, clients, seconds, self._tls)
+        stats = await asyncio.to_thread(run_closed_loop, self._system.addresses, clients, seconds)
         require(not stats.failed, "a request failed")
         return max(stats.goodput, 1 / stats.seconds)  # A very short round may end before the first response.
 
@@ -112,7 +107,6 @@ _NEW_BATCHES = Workload("batches of new keys", Runner.batch_new, callers=8, keys
 WORKLOADS = {
     "control": [_PUTS],
     "header-cache": [Workload("gets over plain HTTP", None)],
-    "tls-batching": [Workload("gets over plain HTTPS", None, callers=96, uses_tls=True)],
     "shared-requests": [Workload("gets", Runner.get)],
     "routing": [Workload("puts", Runner.put, callers=1), _PUTS],
     "group-commit": [_PUTS],

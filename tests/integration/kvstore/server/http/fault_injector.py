@@ -17,7 +17,7 @@ OnOutcome = Callable[[Any], None]
 
 
 class FaultInjector:
-    """Forwards everything to the real ClusterOperations, lock service or membership service, unless a test injects a fault.
+    """Forwards everything to the real ClusterOperations or to another service, unless a test injects a fault.
 
     Prefer a real fault where one is cheap, such as HttpNode.pause_commits or the node_without_quorum fixture.
     """
@@ -36,7 +36,7 @@ class FaultInjector:
 
     @property
     def requests(self) -> list[Any]:
-        """The first argument of each call. For ClusterOperations, this is the read, write, list or transaction request."""
+        """The first argument of each call. For ClusterOperations, this is the request."""
         return [call[1] for call in self.calls]
 
     async def wait_for_calls(self, count: int) -> None:
