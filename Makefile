@@ -11,7 +11,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 .PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
-  overload loadtest convergence campaign clean
+  bench-contention bench-throughput overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -88,68 +88,76 @@ python-reference: $(VENV)/.develops
 http-reference: $(VENV)/.runs
 	$(BIN)/python -m kvstore.server.http.handlers.reference docs/reference/http.md
 
-# Runs the five benchmarks below in sequence, which takes about four minutes. Each prints a Markdown table.
+# Runs five of the benchmarks below in sequence, which takes about four minutes. Each prints a Markdown table.
 bench: $(VENV)/.develops
 	@for name in calls cpu cli embedded levels; do $(MAKE) --no-print-directory bench-$$name || exit; done
 
 # Compares the Python client, with its defaults, to etcd through a gRPC client. CALLS="put get" selects calls.
 CALLS ?=
 bench-calls: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.client calls $(CALLS)
+	@$(BIN)/python -m loadtests calls $(CALLS)
 
 # Compares the client's processor time per get with that of a bare aiohttp request.
 bench-cpu: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.client cpu
+	@$(BIN)/python -m loadtests cpu
+
+# Measures 1, 16 and 64 callers that write the same keys.
+bench-contention: $(VENV)/.develops
+	@$(BIN)/python -m loadtests contention
+
+# Compares the processor time per call in one cluster of twelve nodes and in four clusters of three.
+bench-throughput: $(VENV)/.develops
+	@$(BIN)/python -m loadtests throughput
 
 # Compares the run time of short commands with `python -c 'import click'`.
 bench-cli: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.startup
+	@$(BIN)/python -m loadtests cli
 
 # Compares the embedded file store with diskcache.
 bench-embedded: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.embedded
+	@$(BIN)/python -m loadtests embedded
 
 # Compares the consistency levels over plain HTTP with a bare aiohttp route.
 bench-levels: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench levels --beside bare
+	@$(BIN)/python -m loadtests cases levels --beside bare
 
 # Runs the cases of loadtests/bench/cases.py, and compares them with etcd if it is installed. This takes about ten
 # minutes. CASES=--quick makes it shorter, and CASES=outage selects one group.
 CASES ?=
 bench-cases: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench $(CASES)
+	@$(BIN)/python -m loadtests cases $(CASES)
 
 bench-locks: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench locks
+	@$(BIN)/python -m loadtests cases locks
 
 # Compares loading, listing, counting, backing up and deleting many keys with etcd. In this and the following targets,
 # KEYS=1000000 changes the number of keys.
 KEYS ?=
 bench-bulk: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.many_keys bulk $(KEYS:%=--keys %)
+	@$(BIN)/python -m loadtests bulk $(KEYS:%=--keys %)
 
 # Shows the time and the memory to load, restart, count, add a node, back up and restore 10,000,000 keys.
 # STEPS="count backup" selects steps.
 STEPS ?=
 bench-scale: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.many_keys scale $(KEYS:%=--keys %) $(STEPS)
+	@$(BIN)/python -m loadtests scale $(KEYS:%=--keys %) $(STEPS)
 
 # Fills and drains queues without pause, and shows the rate and the disk usage of each minute.
 QUEUE_MINUTES ?= 20
 bench-queue: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.many_keys queue --minutes $(QUEUE_MINUTES)
+	@$(BIN)/python -m loadtests queue --minutes $(QUEUE_MINUTES)
 
 # Shows how much each bulk job raises the p99 latency of single requests.
 bench-interference: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.many_keys interference $(KEYS:%=--keys %)
+	@$(BIN)/python -m loadtests interference $(KEYS:%=--keys %)
 
 # Shows the time to list the first live key behind many deleted or expired keys.
 bench-dead: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.many_keys dead $(KEYS:%=--keys %)
+	@$(BIN)/python -m loadtests dead $(KEYS:%=--keys %)
 
 # Shows how fast a change wakes one of 1,000 blocking queries of the Consul gateway.
 bench-consul: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.consul
+	@$(BIN)/python -m loadtests consul
 
 # Compares Vault's write rate and takeover time on the Consul gateway and on a real Consul, in RUNS runs each.
 bench-vault: $(VENV)/.develops
@@ -161,21 +169,21 @@ bench-vault: $(VENV)/.develops
 RTT_MS ?= 60
 PARTS ?=
 bench-sites: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.sites --rtt-ms $(RTT_MS) $(PARTS)
+	@$(BIN)/python -m loadtests sites --rtt-ms $(RTT_MS) $(PARTS)
 
 # Shows how much a token that sends ten times its rate limit raises the p99 latency of another token, in 35 seconds.
 bench-limits: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.rate_limits
+	@$(BIN)/python -m loadtests limits
 
 # Turns each optimisation off in turn and shows its gain, in about 25 minutes. NAMES="routing coalescing" selects some.
 NAMES ?=
 bench-optimisations: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench.optimisations $(NAMES)
+	@$(BIN)/python -m loadtests optimisations $(NAMES)
 
 # Loads a fresh cluster at two and four times its capacity, for ten seconds each. Shows how many requests succeed in
 # time, how many are rejected, and how quickly they are rejected.
 overload: $(VENV)/.develops
-	@$(BIN)/python -m loadtests.bench overload --beside none --rounds 1 --seconds 10
+	@$(BIN)/python -m loadtests cases overload --beside none --rounds 1 --seconds 10
 
 # Runs a Locust load test on a fresh cluster, and prints the location of the report. PROFILE is steps, spike, soak or
 # chaos.
@@ -183,7 +191,7 @@ PROFILE ?= steps
 TIME ?= 2m
 USERS ?= 60
 loadtest: $(VENV)/.develops
-	@$(BIN)/python -m loadtests --profile $(PROFILE) --time $(TIME) --users $(USERS)
+	@$(BIN)/python -m loadtests locust --profile $(PROFILE) --time $(TIME) --users $(USERS)
 
 # Checks that replicas with 100,000 keys converge within a minute after a node outage and after a network partition.
 convergence: $(VENV)/.develops

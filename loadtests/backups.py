@@ -1,4 +1,4 @@
-"""Measures a backup under load, and its restore: `python -m loadtests.backups [--keys N] [--rate N]`.
+"""Measures a backup under load, and its restore: `python -m loadtests backups [--keys N] [--rate N]`.
 
 The test backs up a three-node cluster and restores the backup into a five-node cluster. The exit code is 1 if a request
 failed during the backup or a restored key differs.

@@ -1,4 +1,4 @@
-"""Measures a live migration from kvstore to etcd: `python -m loadtests.copies [--keys N] [--rate N]`.
+"""Measures a live migration from kvstore to etcd: `python -m loadtests copies [--keys N] [--rate N]`.
 
 The test runs `kvstore copy --follow` from a three-node cluster to a three-member etcd while an application writes. The
 exit code is 1 if the copy failed, a key differs, or an acknowledged write was lost.

@@ -1,6 +1,6 @@
 """Measures the Python client's rate of puts, increments and transactions, with and without idempotency keys.
 
-Run it with `python -m loadtests.edits`.
+Run it with `python -m loadtests edits`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ Call = Callable[[kvstore.AsyncClient], Awaitable[object]]
 CALLERS = (1, 64)
 
 
-def _transfer(accounts: int) -> Call:
+def transfer(accounts: int) -> Call:
+    """Return a call that moves one unit between two random accounts in a transaction."""
+
     def call(client: kvstore.AsyncClient) -> Awaitable[object]:
         payer, payee = random.sample(range(accounts), 2)
         return client.txn([kvstore.Incr(f"account/{payer}", -1), kvstore.Incr(f"account/{payee}", 1)])
@@ -30,8 +32,8 @@ def _transfer(accounts: int) -> Call:
 CASES: dict[str, Call] = {
     "put, 1,000 keys": lambda client: client.put(f"key/{random.randrange(1_000)}", "value"),
     "incr of one key": lambda client: client.incr("counter"),
-    "transfer among 1,000 accounts": _transfer(1_000),
-    "transfer among 10 accounts": _transfer(10),
+    "transfer among 1,000 accounts": transfer(1_000),
+    "transfer among 10 accounts": transfer(10),
 }
 
 

@@ -160,6 +160,8 @@ def fresh_cluster(
     offsets: Sequence[int] = (),
     settings: NodeSettings = lambda name: {},
     script: Sequence[str] = (),
+    *,
+    zones: tuple[str, ...] = (),
 ) -> Iterator[LoadCluster]:
     """Start a cluster in a temporary directory and wait until it is ready. Stop and delete the cluster on exit.
 
@@ -169,6 +171,7 @@ def fresh_cluster(
         offsets: Additional ports that must be free, relative to the base port.
         settings: Returns the non-default settings for each node name.
         script: A Python script and its first arguments, which the nodes run instead of the `kvstore` command.
+        zones: The zones, which are assigned to the nodes round-robin.
 
     Raises:
         ClusterFailed: A port is in use, or a node did not become ready.
@@ -178,7 +181,7 @@ def fresh_cluster(
         for port in (*layout.ports(), *(layout.base_port + offset for offset in offsets)):
             if not is_free(HOST, port):
                 raise ClusterFailed(f"Port {port} is already in use. Choose another --base-port.")
-        cluster = LoadCluster(layout, Path(directory), runner, settings, script)
+        cluster = LoadCluster(replace(layout, zones=zones), Path(directory), runner, settings, script)
         try:
             runner.run(cluster.start())
             runner.run(cluster.wait_ready())

@@ -1,4 +1,4 @@
-"""Runs the queue of examples/job_queue.py on a fresh cluster while nodes are killed: `python -m loadtests.jobs`.
+"""Runs the queue of examples/job_queue.py on a fresh cluster while nodes are killed: `python -m loadtests jobs`.
 
 Each job increments its own key, so the final values show which jobs were lost and which were applied twice.
 """

@@ -1,4 +1,4 @@
-"""Measures request latency during membership changes: `python -m loadtests.moves [--keys N] [--rate N] [--verify]`.
+"""Measures request latency during membership changes: `python -m loadtests moves [--keys N] [--rate N] [--verify]`.
 
 The test fills one node, grows the cluster to three and then five nodes, and shrinks it to three again. Meanwhile it
 sends strong and eventual requests at a fixed rate. Each latency is measured from the request's scheduled time. The exit

@@ -37,4 +37,4 @@ def soak(progress: float, peak: int) -> int:
 
 
 PROFILES: Mapping[str, Profile] = {"steps": steps, "spike": spike, "soak": soak, "chaos": soak}
-"""The profiles by name. `chaos` has the same load as `soak`, and `python -m loadtests` also kills nodes during it."""
+"""The profiles by name. `chaos` has the same load as `soak`, and locust_run.py also kills nodes during it."""

@@ -1,4 +1,4 @@
-"""Measures the event delay and memory use of watches on a fresh three-node cluster: `python -m loadtests.watches`.
+"""Measures the event delay and memory use of watches on a fresh three-node cluster: `python -m loadtests watches`.
 
 All watchers connect to n1, and one client writes through n2. Each delay is measured from when the put was sent.
 """

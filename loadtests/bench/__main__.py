@@ -1,4 +1,4 @@
-"""Runs the cases of cases.py on fresh clusters and prints one table: `python -m loadtests.bench`.
+"""Runs the cases of cases.py on fresh clusters and prints one table: `python -m loadtests cases`.
 
 kvstore is compared with etcd or with a bare HTTP route. Servers and clients share the cores of this machine. Both
 systems get the same requests from the same clients in alternating rounds, so a change in the machine's speed affects

@@ -1,4 +1,4 @@
-"""Benchmarks the Python client with its default options: `python -m loadtests.bench.client`.
+"""Benchmarks the Python client with its default options: `python -m loadtests calls` and `cpu`.
 
 `calls` compares call rates with those of etcd through the gRPC client aetcd. Both clusters have three members on this
 machine and sync every write to disk. Their rounds alternate, so that a change in the machine's speed affects both.

@@ -1,4 +1,4 @@
-"""Measures how fast a change wakes a blocking query of the Consul gateway: `python -m loadtests.bench.consul`."""
+"""Measures how fast a change wakes a blocking query of the Consul gateway: `python -m loadtests consul`."""
 
 from __future__ import annotations
 

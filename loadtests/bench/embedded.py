@@ -1,4 +1,4 @@
-"""Compares the get and put rates of `kvstore.open()` with those of diskcache: `python -m loadtests.bench.embedded`.
+"""Compares the get and put rates of `kvstore.open()` with those of diskcache: `python -m loadtests embedded`.
 
 Both use SQLite with their default settings, on the same disk, in alternating rounds. A kvstore put is on disk when it
 returns. A diskcache put is not: it uses a write-ahead log that is synced only at checkpoints.

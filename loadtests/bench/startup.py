@@ -1,4 +1,4 @@
-"""Compares the run time of short commands with `python -c 'import click'`: `python -m loadtests.bench.startup`."""
+"""Compares the run time of short commands with `python -c 'import click'`: `python -m loadtests cli`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Benchmarks of work on many keys: `python -m loadtests.bench.many_keys`.
+"""Benchmarks of work on many keys.
 
-Each of bulk.py, scale.py, queue.py, interference.py and dead.py is one subcommand. jobs.py has the bulk jobs that they
-share, and single_requests.py generates the requests whose latency interference.py measures.
+Each of bulk.py, scale.py, queue.py, interference.py and dead.py is a command of `python -m loadtests`. jobs.py has the
+bulk jobs that they share, and single_requests.py generates the requests whose latency interference.py measures.
 """

@@ -1,4 +1,4 @@
-"""Runs the benchmark: `python -m loadtests.bench.optimisations [NAME...]`."""
+"""Runs the benchmark: `python -m loadtests optimisations [NAME...]`."""
 
 from __future__ import annotations
 

@@ -32,6 +32,18 @@ def test_without_etcd_all_calls_are_measured_on_kvstore_alone() -> None:
 
 
 def test_processor_time_is_measured_for_both_clients() -> None:
-    _, rows = run("loadtests.bench.client cpu --rounds 1 --gets 20")
+    _, rows = run("loadtests cpu --rounds 1 --gets 20")
     assert [name for name, _, _ in rows] == ["bare aiohttp request", "`await client.get(key)`", "`client.get(key)`"]
     assert all(float(ratio) > 0 for _, _, ratio in rows)
+
+
+def test_contended_calls_are_measured_for_three_numbers_of_callers() -> None:
+    _, rows = run("loadtests contention --seconds 0.01")
+    assert [len(row) for row in rows] == [4, 4, 4]
+    assert all(float(rate.replace(",", "")) > 0 for _, *rates in rows for rate in rates)
+
+
+def test_processor_time_of_the_nodes_is_measured_for_both_setups() -> None:
+    _, rows = run("loadtests throughput --groups 2 --keys 100 --rounds 1 --seconds 0.5")
+    assert [call for call, _, _, _ in rows] == ["Put", "Get"]
+    assert all(large.endswith(" µs") and separate.endswith(" µs") for _, large, separate, _ in rows)
