@@ -25,7 +25,7 @@ BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
     "lost-event", "late-event", "older-version", "no-snapshots", "older-member", "plain-listing",
-    "lost-entry", "short-plan", "no-change-listing",
+    "lost-entry", "short-plan", "no-change-listing", "lost-append", "late-append", "forgotten-change-id",
 )  # fmt: skip
 
 
@@ -42,6 +42,7 @@ class FaultyNode:
         self._bug = bug
         self._random = random.Random(5)
         self._first_reads: dict[str, web.Response] = {}
+        self._withheld: dict[str, bytes] = {}
         self._highest_fence = 0
         self._held_locks: set[str] = set()
         self._loop = asyncio.new_event_loop()
@@ -94,6 +95,16 @@ class FaultyNode:
             return await self._read_history(request)
         if request.path.startswith("/v1/incr/") and self._injects("double-increment"):
             await self._forward(request, body)
+        if (
+            request.path.startswith("/v1/incr/")
+            and "change_id" in request.query
+            and self._injects("forgotten-change-id")
+        ):
+            retry = request.rel_url.update_query(change_id=f"{request.query['change_id']}-again")
+            async with self._session.post(f"{self._target}{retry}", data=body) as applied_again:
+                await applied_again.read()
+        if request.path.startswith("/v1/append/") and self._bug in {"lost-append", "late-append"}:
+            return await self._append(request, body)
         if (fake := self._faker_for(request)) is not None and self._should_inject():
             return fake(request, body)
         response = await self._forward(request, body)
@@ -122,6 +133,17 @@ class FaultyNode:
             return await run(compare=[])
         if response.status == 412 and self._injects("refused-but-applied"):
             await run(compare=[])
+        return response
+
+    async def _append(self, request: web.BaseRequest, body: bytes) -> web.Response:
+        """Acknowledge an append without its text. The text is lost, or follows that of the key's next append."""
+        if withheld := self._withheld.pop(request.path, b""):
+            return await self._forward(request, body + withheld)
+        if not self._should_inject():
+            return await self._forward(request, body)
+        response = await self._forward(request, b" ")
+        if self._bug == "late-append":
+            self._withheld[request.path] = body
         return response
 
     async def _list_without_snapshot(self, request: web.BaseRequest) -> web.Response:

@@ -81,6 +81,7 @@ def test_violation_is_reported_with_its_history_and_timeline(node: ClusterHarnes
         ("two-winners", "vote", "vote"),
         ("two-holders", "lock", "lock"),
         ("double-count", "counter", "counter"),
+        ("lost-append", "weak-changes", "set"),
     ],
 )
 async def test_each_injected_bug_fails_its_check(
@@ -106,6 +107,8 @@ async def test_each_injected_bug_fails_its_check(
         ("refused-but-applied", "watch", "from a rejected write"),
         ("lost-entry", "history", "has no entry"),
         ("short-plan", "history", "The plan for the time"),
+        ("forgotten-change-id", "weak-changes", "applied twice"),
+        ("late-append", "weak-changes", "out of order"),
     ],
 )
 async def test_finding_describes_the_injected_bug(
