@@ -18,11 +18,12 @@ LARGE = "large " * 200
 
 
 @pytest.fixture
-def prefix(db: Client, key: str) -> Iterator[str]:
+def prefix(db: Client, address: str, key: str) -> Iterator[str]:
     """Yield a prefix without a policy, and remove the policies that the test sets."""
     try:
         db.policies()
     except kvstore.Unsupported:
+        assert not address.startswith(("file:", "http://")), "A file and a cluster must have policies."
         pytest.skip("The store has no policies.")
     yield key
     for policy in db.policies():

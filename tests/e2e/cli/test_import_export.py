@@ -22,7 +22,7 @@ from tests.e2e.cli.directories import contents
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until
 from tests.support.http_client import Client
-from tests.support.requirements import require_program
+from tests.support.requirements import cannot_run, require_program
 from tests.support.tiers import extended
 
 FILE_COUNT = 1_000
@@ -212,7 +212,7 @@ def test_full_disk_is_reported_and_the_next_export_resumes(
         check=False,
     )
     if result.returncode == 77 or result.stderr.startswith("unshare:"):
-        pytest.skip(f"mounting a file system is not permitted here: {result.stderr}")
+        cannot_run(f"mounting a file system is not permitted here: {result.stderr}")
     assert "No space left on device" in result.stderr
     assert result.stdout.split(" code ")[1].startswith("1\n{")
     report = json.loads(result.stdout.split(" code ")[1][1:])

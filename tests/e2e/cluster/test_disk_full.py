@@ -17,7 +17,7 @@ from tests.e2e.cluster.node_status import health_flags, is_up, metric, unready_r
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, LEVELS, Client, clients_for, until_ok, wait_all_alive
-from tests.support.requirements import require_program
+from tests.support.requirements import cannot_run, require_program
 from tests.support.write_stream import WriteStream, check_strong
 
 DISK_BYTES = 64 << 20
@@ -35,7 +35,7 @@ class SmallDiskCluster(ClusterHarness):
         require_program("mount")
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         if result.returncode:
-            pytest.skip(f"a small disk can't be mounted here: {result.stderr.strip()}")
+            cannot_run(f"a small disk can't be mounted here: {result.stderr.strip()}")
 
     def close(self) -> None:
         super().close()
@@ -301,7 +301,7 @@ def test_node_exits_when_fsync_fails(normal_cluster: ClusterHarness) -> None:
         wait_until(lambda: tracing.poll() is not None or is_traced(normal_cluster.pid("n1")), "strace to attach")
         if tracing.poll() is not None:
             assert tracing.stderr is not None
-            pytest.skip(f"strace can't trace here: {tracing.stderr.read().decode().strip()}")
+            cannot_run(f"strace can't trace here: {tracing.stderr.read().decode().strip()}")
         for number in range(4):
             until_ok(lambda number=number: client.put(f"during/{number}", b"value", timeout=TIMEOUT))
         assert normal_cluster.exit_code("n1") == EXIT_FAILED

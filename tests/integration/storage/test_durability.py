@@ -18,7 +18,7 @@ from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.integration.storage.child_processes import KEYS_PER_BATCH, PARTITIONS, hints_of, numbered_batch
 from tests.support.repository import ROOT
-from tests.support.requirements import require_program
+from tests.support.requirements import cannot_run, require_program
 from tests.support.tiers import quick_first
 
 Child = subprocess.Popen[str]
@@ -190,7 +190,7 @@ def test_trace_checker_detects_an_acknowledgement_before_its_sync() -> None:
 def test_every_acknowledgement_follows_a_sync_of_the_log(start_child: Callable[..., Child], tmp_path: Path) -> None:
     strace = require_program("strace")
     if subprocess.run([strace, "-f", "true"], capture_output=True, check=False).returncode != 0:
-        pytest.skip("strace is not permitted to trace, so the order of system calls cannot be checked")
+        cannot_run("strace is not permitted to trace, so the order of system calls cannot be checked")
     trace = tmp_path / "trace"
     calls = "trace=fdatasync,fsync,write,pwrite64"
     directory = tmp_path / "made" / "data"

@@ -15,7 +15,7 @@ from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.repository import ROOT
-from tests.support.requirements import require_program
+from tests.support.requirements import cannot_run, require_program
 from tests.support.tiers import quick_first
 
 MOUNT = 'mount -t tmpfs -o size=$1 none "$2" || exit 77; '
@@ -34,7 +34,7 @@ def run_on_small_disk(script: str, size: str, directory: Path) -> list[str]:
         [*command, sys.executable], cwd=ROOT, text=True, capture_output=True, check=False, timeout=120
     )
     if result.returncode == MOUNT_FAILED_EXIT_CODE or result.stderr.startswith("unshare:"):
-        pytest.skip(f"mounting a file system is not permitted: {result.stderr.strip()}")
+        cannot_run(f"mounting a file system is not permitted: {result.stderr.strip()}")
     print(result.stderr)
     return result.stdout.splitlines()
 

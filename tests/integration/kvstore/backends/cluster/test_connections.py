@@ -21,6 +21,7 @@ from kvstore.backends.cluster.retries import attempts
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.sockets import KEEP_ALIVE, new_keepalive_socket
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
+from tests.support.requirements import cannot_run
 
 pytestmark = pytest.mark.usefixtures("both_kinds_of_call")
 
@@ -269,10 +270,11 @@ async def test_error_says_that_the_server_is_not_a_kvstore_node(banner: bytes, m
 
 async def test_endpoint_may_be_an_ipv6_address_without_brackets() -> None:
     try:
-        async with raw_node(OK, host="::1") as node, NodesWithoutRetries([node.url]) as client:  # without brackets
-            assert (await client.request("GET", "/livez")).endpoint == node.url.replace("::1", "[::1]")
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError as error:
-        pytest.skip(f"no IPv6 here: {error}")
+        cannot_run(f"there is no IPv6 loopback address: {error}")
+    async with raw_node(OK, host="::1") as node, NodesWithoutRetries([node.url]) as client:  # without brackets
+        assert (await client.request("GET", "/livez")).endpoint == node.url.replace("::1", "[::1]")
 
 
 async def test_https_to_a_node_without_tls_suggests_http() -> None:

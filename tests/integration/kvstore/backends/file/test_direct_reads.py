@@ -17,6 +17,7 @@ from kvstore.backends.file.store import FileStore
 from kvstore.client.sync.client import Client
 from kvstore.storage.shared_file import direct
 from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
+from tests.support.requirements import cannot_run
 
 SPILLING_WRITER = """
 import sqlite3, sys
@@ -39,7 +40,7 @@ def warm_up(request, tmp_path, monkeypatch):
     if request.param == "locked":
         monkeypatch.setattr(direct, "has_reliable_ctime", lambda _: False)
     elif not has_reliable_ctime(str(tmp_path)):
-        pytest.skip("this file system has no unlocked reads")
+        cannot_run("this file system has no unlocked reads")
 
     def read_repeatedly(db):
         for _ in range(2 * direct.READS_BEFORE_SNAPSHOT):

@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from kvstore import Delete, DiskFull
-from tests.support.requirements import require_program
+from tests.support.requirements import cannot_run, require_program
 
 LARGE = bytes(300_000)
 
@@ -21,7 +21,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
     require_program("mount")
     command = ["mount", "-t", "tmpfs", "-o", "size=8m", "kvstore-test", str(tmp_path)]
     if (result := subprocess.run(command, capture_output=True, text=True, check=False)).returncode:
-        pytest.skip(f"a small disk can't be mounted here: {result.stderr.strip()}")
+        cannot_run(f"a small disk can't be mounted here: {result.stderr.strip()}")
     yield tmp_path
     subprocess.run(["umount", str(tmp_path)], check=True)
 
