@@ -11,25 +11,37 @@ from collections.abc import Iterator
 from importlib.util import find_spec
 from typing import get_args
 
+from msgspec.structs import replace
+
 import kvstore
-from kvstore.api.operations import ATOMIC, OPERATIONS, OperationSpec
+from kvstore.api.operations import ATOMIC, OPERATIONS, Operands, OperationSpec
 from kvstore.cli.main import ATOMIC_COMMANDS
 from kvstore.cluster.model.operations import Action
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, RANGE_PROTOCOL, TRANSACTION_PROTOCOL
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, STATIC_MEMBERSHIP_PROTOCOL
 from kvstore.server.http.responses.problems import OPENAPI_JSON
 from kvstore.values import operations
 
 TABLE = "kvstore/api/operations.py"
-RELEASED_ACTION_TAGS = range(1, 6)
-"""The actions that nodes can decode up to RANGE_PROTOCOL. Any other action needs a later protocol."""
+ACTION_TAGS: dict[int, set[int]] = {
+    **{protocol: set() for protocol in range(4, 6)},
+    **{protocol: {1, 2, 3, 4, 5} for protocol in range(6, 17)},
+}
+"""The tags of the actions that the nodes of each protocol version can decode.
+
+Add an entry for each new version. Never change an existing entry, because nodes with that version may be running.
+"""
 
 
 def omissions() -> Iterator[str]:
     specs = OPERATIONS.values()
     for kind in {*get_args(operations.TxnStep), *get_args(Action)} - {k for s in specs for k in (s.step, s.action)}:
         yield f"{TABLE}: {kind.__name__} has no row"
+    for protocol in range(STATIC_MEMBERSHIP_PROTOCOL, LATEST_PROTOCOL + 1):
+        if protocol not in ACTION_TAGS:
+            yield f"tests/contracts/operation_table.py: add the tags of protocol {protocol} to ACTION_TAGS"
     for spec in specs:
         yield from _check_row(spec)
+        yield from _check_fingerprint(spec)
     for spec in ATOMIC:
         yield from _check_interfaces(spec)
 
@@ -49,9 +61,26 @@ def _check_row(spec: OperationSpec) -> Iterator[str]:
         yield f"{TABLE}: {spec.name} returns the key's value, so it needs the permission `read`"
     if spec.protocol > LATEST_PROTOCOL:
         yield f"cluster/protocol/versions.py: {spec.name} needs protocol {spec.protocol}, which does not exist"
-    is_released = spec.action.__struct_config__.tag in RELEASED_ACTION_TAGS
-    if spec.protocol < (TRANSACTION_PROTOCOL if is_released else RANGE_PROTOCOL + 1):
-        yield f"{TABLE}: nodes with protocol {spec.protocol} cannot decode {spec.action.__name__}"
+    elif spec.protocol in ACTION_TAGS and spec.action.__struct_config__.tag not in ACTION_TAGS[spec.protocol]:
+        yield (
+            f"{TABLE}: nodes with protocol {spec.protocol} cannot decode {spec.action.__name__}; "
+            "a new action needs a new version in cluster/protocol/versions.py"
+        )
+
+
+def _check_fingerprint(spec: OperationSpec) -> Iterator[str]:
+    """Change one field of the operation at a time, and report each change that would pass for a retry."""
+    integers = {name: 10 * number for number, name in enumerate(spec.integers, 1)}
+    given = Operands(b"first", "text/plain", False, integers, value_bytes_max=100)
+    changed = {name: replace(given, integers=integers | {name: integers[name] + 1}) for name in integers}
+    if spec.has_value:
+        changed["value"] = replace(given, value=b"second")
+        changed["content_type"] = replace(given, content_type="text/html")
+    if "keep_ttl" in spec.options:
+        changed["keep_ttl"] = replace(given, keep_ttl=True)
+    for name, other in changed.items():
+        if spec.fingerprint(spec.build(other)) == spec.fingerprint(spec.build(given)):
+            yield f"{TABLE}: the `fingerprint` of {spec.name} must include the field `{name}`"
 
 
 def _check_interfaces(spec: OperationSpec) -> Iterator[str]:
