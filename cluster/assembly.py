@@ -10,7 +10,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
-from math import inf
 from random import Random
 
 from kvstore.cluster.coordination.coordinator import Coordinator
@@ -21,13 +20,13 @@ from kvstore.cluster.coordination.reading.range_comparison import slices_of_dige
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.superseded_writes import SupersededWrites
-from kvstore.cluster.coordination.writing.contention import ContentionTracker
+from kvstore.cluster.coordination.write_gate import WriteGate
 from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.forwarding import ForwardHandler
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.primary_handoff import PrimaryHandoff
-from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
+from kvstore.cluster.coordination.writing.weak_write_run import WeakWriteContext
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
 from kvstore.cluster.history.policies import Policies
@@ -36,13 +35,11 @@ from kvstore.cluster.link.relay import RelayingTransport
 from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import DirectTransport
 from kvstore.cluster.locks.service import ClusterLocks
-from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
-from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.rebalancing.first_balance import FirstBalance
 from kvstore.cluster.rebalancing.rebalancer import Rebalancer
@@ -71,15 +68,13 @@ from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.watching.peer_requests import WatchRequester
 from kvstore.cluster.watching.service import WatchService
+from kvstore.cluster.write_path.hooks import WriteHooks
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record
 
 CLOCK_CEILING = "clock_ceiling_ms"
 """The node metadata key that stores an upper bound on the timestamps of all Paxos ballots that this node has issued."""
-ISOLATED_S = 2.5 * HEARTBEAT_INTERVAL_S
-"""A node that was paused or cut off for this long assumes that another node has taken over as primary. Peers suspect a
-node after three heartbeat intervals."""
 
 
 class NodeComponents(ABC):
@@ -142,21 +137,18 @@ class NodeComponents(ABC):
         self._tasks = tasks
         self._switch_topology = switch_topology
         self._clock_offset_max_s = clock_offset_max_s
-        self._majority_seen_s = inf
-        """The monotonic time at which this node last saw a majority of replicas. The value starts as infinity, so that
-        a node that has never seen a majority does not consider itself cut off.
-        """
+        self.hooks = WriteHooks()
         self.health = NodeHealth(self._on_healthy)
         self.transport = RelayingTransport(transport, node_id, topology, clock, random, self.health, self._on_replies)
         self.peer_health = self.transport.peer_health
         self._build_replica(cache_bytes_max)
         self._build_context(random, recorder or WaitRecorder())
-        self._build_primary()
+        self._build_primary(purge_after_s)
         self._build_weak_writes(hints_bytes_max)
         self._build_coordinator()
         self._build_monitors(disk_reserve_bytes)
         self.transactions = TransactionService(
-            self.services, self.coordinator, self.primary.intent_waiters, self._unprepared_puts
+            self.services, self.coordinator, self.primary.intent_waiters, self.fast_path.unprepared
         )
         self.sizes = ValueSizes(self.services)
         self._build_routing(hints_bytes_max)
@@ -177,7 +169,7 @@ class NodeComponents(ABC):
         self.trees = HashTrees(self._topology().partitions, self._engine.leaves)
         self._engine.expect_range_slices(slices_of_digests(self._topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self._engine.metadata)
-        states = KeyStates(self._commits, self.trees, self.watermarks, cache_bytes_max, self._on_displaced)
+        states = KeyStates(self.hooks, self._commits, self.trees, self.watermarks, cache_bytes_max, self._on_displaced)
         self.replica = Replica(self._engine, states, self.ballots, self._tasks, self.health)
 
     def _build_context(self, random: Random, recorder: WaitRecorder) -> None:
@@ -194,28 +186,19 @@ class NodeComponents(ABC):
             self._tasks,
             self._topology,
             self.node_id,
+            self.hooks,
         )
         self.tracer = Tracer(self.services, recorder)
 
-    def _build_primary(self) -> None:
-        self._ballot_expiry = BallotExpiry(self._clock.monotonic_s, self.ballots.ballot_at_age)
-        self._ballot_expiry.set_members(self._topology().by_node_id)
-        self.prepared = PreparedBallots(self.replica.peek, self._prepared_expired_up_to)
-        self._contention = ContentionTracker(self.node_id, self._clock.monotonic_s, self.replica.weak_accepts)
-        self._unprepared_puts = UnpreparedPuts(self.ballots, self.node_id, self._clock_offset_max_s)
-        rules = FastPathRules(
-            self.prepared,
-            self._contention,
-            self._unprepared_puts,
-            watermark_of=self._watermark_of,
-            known_state=self.replica.peek_or_new,
-        )
-        self.primary = Primary(self.services, self._contention, rules, self._clock_offset_max_s)
+    def _build_primary(self, purge_after_s: float) -> None:
+        self.fast_path = FastPathRules(self.services, self._clock_offset_max_s, purge_after_s)
+        self.prepared = self.fast_path.prepared
+        self.primary = Primary(self.services, self.fast_path, self._clock_offset_max_s)
         self.forward_handler = ForwardHandler(self.services, self.primary)
 
     def _build_weak_writes(self, hints_bytes_max: int) -> None:
         self.superseded_writes = SupersededWrites(self.services)
-        self.replica.states.on_weak_overwritten = self.superseded_writes.on_overwritten
+        self.hooks.on_weak_overwritten = self.superseded_writes.on_overwritten
         self.displaced_writes = DisplacedWrites(self.services, self.superseded_writes, self._on_undelivered_write)
         self.hints = HintedHandoff(
             self.services,
@@ -225,11 +208,12 @@ class NodeComponents(ABC):
             on_added=self._on_undelivered_write,
             bytes_max=hints_bytes_max,
         )
-        self.weak_writer = WeakWriter(self.services, self.hints, self.displaced_writes, self._clock_offset_max_s)
+        self.weak_writes = WeakWriteContext(self.services, self.hints, self.displaced_writes, self._clock_offset_max_s)
 
     def _build_coordinator(self) -> None:
-        coordinator = Coordinator(self.services, self.weak_writer, self.primary)
+        coordinator = Coordinator(self.services, WeakWriter(self.weak_writes), self.primary)
         self.coordinator = coordinator
+        self.write_gate = WriteGate(self._clock, self.hooks, coordinator.running)
         self.context.submit = coordinator.submit_one
         self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
         deferred = self.displaced_writes.deferred
@@ -300,8 +284,8 @@ class NodeComponents(ABC):
             self.clock_monitor,
             self.restore_status,
             self.transport.links,
-            self.weak_writer.minority_writes,
-            self._ballot_expiry,
+            self.weak_writes.minority_writes,
+            self.fast_path.ballot_expiry,
         )
         self.restorer = BackupRestorer(
             services, self.locks.registers, self.page, self.restore_status, self.heartbeats.flush
@@ -312,7 +296,7 @@ class NodeComponents(ABC):
         oldest_versions = {
             "a hint": self.hints.oldest_version,
             "a displaced write": self.displaced_writes.oldest_version,
-            "a running weak write": self.weak_writer.oldest_version,
+            "a running weak write": self.weak_writes.oldest_version,
             "a running backup": self.preimages.oldest,
         }
         self.gc_participant = GcParticipant(self.services, oldest_versions)
@@ -324,7 +308,7 @@ class NodeComponents(ABC):
     def _build_watches(self, purge_after_s: float) -> None:
         peer_requests = WatchRequester(self.services, self.coordinator.read, self.sizes)
         self.watches = WatchService(peer_requests, self.state_loss.boot_id, purge_after_s)
-        self.replica.states.subscribe_accepted(self.watches.log.add)
+        self.hooks.on_accepted = self.watches.log.add
 
     def _build_rebalancing(self, move_bytes_per_s: int) -> None:
         self.throttle = Throttle(self._clock, self.traffic, move_bytes_per_s)
@@ -363,33 +347,8 @@ class NodeComponents(ABC):
     def _send_heartbeats(self) -> None:
         self.heartbeats.send_to_all()
 
-    def _watermark_of(self, key: bytes) -> int:
-        """Return the highest GC watermark that any replica of the key may have."""
-        partition = self.trees.partition_of(key)
-        watermark = self.watermarks.gc_watermarks.get(partition, 0)
-        committed_barrier = self.replica.barriers.committed_ballot(partition)
-        return max(watermark, committed_barrier, self.tombstone_gc.highest_before_start())
-
     def _on_healthy(self) -> None:
         """Take the primary role back from the nodes that replaced this node while it was unhealthy."""
-        self._discard_prepared_ballots()
+        self.fast_path.discard_prepared()
         self.primary_handoff.take_over(range(self.trees.partitions), self._topology().by_node_id)
         self.rebalancer.restart_cleanup()  # A recovery may have fetched rows of partitions that have since moved away.
-
-    def _prepared_expired_up_to(self) -> int:
-        """Return the age limit for prepared ballots, as the highest expired ballot."""
-        self._check_isolation()
-        return self._ballot_expiry.expired_up_to()
-
-    def _check_isolation(self) -> None:
-        """Discard the prepared ballots if this node was out of contact long enough to be replaced as primary."""
-        if self._clock.monotonic_s() - self._majority_seen_s > ISOLATED_S:
-            self._discard_prepared_ballots()
-
-    def _discard_prepared_ballots(self) -> None:
-        """Forget all prepared ballots, because another node may have used higher ones.
-
-        Replicas would reject writes under the old ballots, and those writes would end with an unknown outcome.
-        """
-        self.prepared.clear()
-        self._contention.note_other_proposer()

@@ -110,7 +110,7 @@ class RequestDispatcher:
             (CompareRoots | CompareLeaves | CompareEntries | RepairPartition, _inline(node.anti_entropy.handle)),
             (BackupRequest, _inline(node.preimages.handle)),
             (MarkRequest, _inline(node.marks.handle)),
-            (HoldRequest, _inline(node.coordinator.gate.handle)),
+            (HoldRequest, _inline(node.write_gate.handle)),
             (TopologyRequest, _inline(node.topology_register.handle)),
             (ProgressRequest, _inline(node.rebalancer.handle_progress_request)),
             (PrimaryHandoffRequest, self._in_task(node.primary_handoff.handle, "hand off the primary role")),

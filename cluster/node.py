@@ -95,9 +95,9 @@ class ClusterNode(NodeComponents):
         self.rebalancer.on_new_topology()
 
     def _before_heartbeat(self) -> None:
-        self._check_isolation()
+        self.fast_path.check_isolation()
         if self.is_majority_visible():
-            self._majority_seen_s = self._clock.monotonic_s()
+            self.fast_path.majority_seen_s = self._clock.monotonic_s()
 
     def is_majority_visible(self) -> bool:
         """Return True if at least one partition has a majority of replicas that seem writable from this node."""
@@ -121,8 +121,8 @@ class ClusterNode(NodeComponents):
         self._switch_topology(topology)
         self.context.epoch = topology.epoch
         self._engine.expect_range_slices(slices_of_digests(topology))
-        self._unprepared_puts.topology_changed()
-        self._ballot_expiry.set_members(topology.by_node_id)
+        self.fast_path.unprepared.topology_changed()
+        self.fast_path.ballot_expiry.set_members(topology.by_node_id)
         move = topology.last_change
         log.info(
             "Switched to a new topology epoch",
@@ -138,7 +138,7 @@ class ClusterNode(NodeComponents):
             state_loss.report_loss("the node's last recovery left out partitions that it may have held before")
         state_loss.on_new_topology(replica_sets_changed=bool(changed))
         if topology.owners != before.owners:
-            self._discard_prepared_ballots()
+            self.fast_path.discard_prepared()
             self.primary_handoff.on_replicas_changed(before)
         if topology.replica_sets != before.replica_sets or topology.leaving != before.leaving:
             self.hints.retarget()

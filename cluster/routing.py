@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import OnOutcomes, report_single
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
@@ -22,6 +21,7 @@ from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
+from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites, report_single
 from kvstore.storage.ballot import unix_ms_of
 
 
@@ -131,16 +131,15 @@ class RequestRouter:
 
     async def _execute(self, request: TransactionRequest) -> TransactionOutcome:
         """Run a transaction, once no snapshot listing holds any of its keys."""
-        gate = self._coordinator.gate
-        if gate.holds:
-            request = replace(
-                request, timeout_s=await gate.wait([key for key, _ in request.operations], request.timeout_s)
-            )
-        running = gate.begin(request.operations)
+        coordinator = self._coordinator
+        if self._services.hooks.delay is not None:
+            keys = [key for key, _ in request.operations]
+            request = replace(request, timeout_s=await coordinator.wait_while_held(keys, request.timeout_s))
+        coordinator.running.add(running := RunningWrites(request.operations, 1))
         try:
             return await self._transactions.execute(request)
         finally:
-            gate.finish(running, len(request.operations))
+            coordinator.untrack(running)
 
     def write_above(self, version: int) -> int:
         """Make this node's later ballots exceed `version` and return it. If it is far ahead, return 0 instead."""

@@ -24,8 +24,6 @@ from kvstore.cluster.coordination.expiry import new_read_back
 from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.write_gate import RunningWrites, WriteGate
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, OnOutcomes, batch_of_one, report_single
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
@@ -54,6 +52,7 @@ from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome,
 from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.cluster.runtime import tasks
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes, RunningWrites, batch_of_one, report_single
 
 BATCHED_VALUE_BYTES_MAX = 16 * 1024
 """A put with a larger value is forwarded in its own message, so that it does not delay the rest of its batch."""
@@ -73,9 +72,10 @@ class Coordinator:
         self._own_id = services.node_id
         self._weak_writer = weak_writer
         self._primary = primary
-        self._displaced = weak_writer.displaced
+        self._displaced = weak_writer.shared.displaced
         self.deferred = self._displaced.deferred
-        self.gate = WriteGate(services.context.clock)
+        self._hooks = services.hooks
+        self.running: set[RunningWrites] = set()
         self.reader = KeyReader(services, self.submit_one, self._displaced.deferred)
         self.read = self.reader.read
         self._granted_fences = GrantedFences(self.read, lambda: services.topology().majority)
@@ -108,27 +108,31 @@ class Coordinator:
         Fencing tokens are not checked here. `on_outcomes` receives (index, outcome) pairs as the writes finish, each
         index exactly once. It may be called several times, and possibly before this method returns.
         """
-        gate = self.gate
-        if not gate.holds:
+        if self._hooks.delay is None:
             self._begin_admitted(requests, timeout_s, on_outcomes)
             return
         now_s = self._context.clock.monotonic_s
         deadline_s = now_s() + timeout_s
 
-        def begin(indexes: list[int]) -> None:
+        def begin(indexes: Sequence[int]) -> None:
             def report(outcomes: WriteOutcomes) -> None:
                 on_outcomes([(indexes[index], outcome) for index, outcome in outcomes])
 
             self._begin_admitted([requests[index] for index in indexes], deadline_s - now_s(), report)
 
-        free: list[int] = []
-        held: list[int] = []
-        for index, request in enumerate(requests):
-            (held if gate.delays(request.key, timeout_s) else free).append(index)
-        if held:
-            gate.call_when_released([requests[index].key for index in held], partial(begin, held))
-        if free:
-            begin(free)
+        self._hooks.delay([request.key for request in requests], timeout_s, begin)
+
+    async def wait_while_held(self, keys: Sequence[bytes], timeout_s: float) -> float:
+        """Wait until no snapshot listing holds any of the keys, and return what is left of the timeout."""
+        if self._hooks.delay is None:
+            return timeout_s
+        deadline_s = self._context.clock.monotonic_s() + timeout_s
+        released: asyncio.Queue[int] = asyncio.Queue()
+        self._hooks.delay(keys, timeout_s, lambda indexes: released.put_nowait(len(indexes)))
+        waiting = len(keys)
+        while waiting:
+            waiting -= await released.get()
+        return max(deadline_s - self._context.clock.monotonic_s(), 0.001)
 
     def _begin_admitted(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
@@ -155,13 +159,21 @@ class Coordinator:
             self.submit(batch, indexes)
 
     def track(self, batch: ChangeBatch) -> ChangeBatch:
-        """Make the holds of snapshot listings wait for the batch, and return it."""
-        batch.on_outcomes = partial(self._report, self.gate.begin(batch.changes), batch.on_outcomes)
+        """List the batch as running until all its writes have their outcomes, and return it."""
+        self.running.add(running := RunningWrites(batch.changes, len(batch.changes)))
+        batch.on_outcomes = partial(self._report, running, batch.on_outcomes)
         return batch
 
     def _report(self, running: RunningWrites, on_outcomes: OnOutcomes, outcomes: Sequence[tuple[int, Any]]) -> None:
-        self.gate.finish(running, len(outcomes))
+        running.unfinished -= len(outcomes)
+        if not running.unfinished:
+            self.untrack(running)
         on_outcomes(outcomes)
+
+    def untrack(self, running: RunningWrites) -> None:
+        self.running.discard(running)
+        if self._hooks.on_finished is not None:
+            self._hooks.on_finished(running)
 
     def _is_writable_replica(self, request: WriteRequest) -> bool:
         return self._own_id in self._context.peer_health.writable(self._topology().replicas_of(request.key))
@@ -196,15 +208,15 @@ class Coordinator:
                 if type(changes[index][1]) is not Merge:
                     self._displaced.merge_if_waiting(changes[index][0])
         topology = self._topology()
+        may_lack_space = self._context.peer_health.has_unwritable_node
         if len(indexes) == 1:
             key, change = changes[indexes[0]]
-            route = topology.replicas_of(key), change_needs_disk_space(key, change)
+            route = topology.replicas_of(key), may_lack_space and change_needs_disk_space(key, change)
             self._send_to(self._choose_primary(route, batch.needed, rejected_by), batch, indexes, rejected_by)
             return
         primaries: dict[_Route, int | ReplicasUnavailable] = {}
         indexes_by_primary: defaultdict[int | ReplicasUnavailable, list[int]] = defaultdict(list)
         keys = [changes[index][0] for index in indexes]
-        may_lack_space = self._context.peer_health.has_unwritable_node
         for index, node_ids in zip(indexes, topology.replicas_of_each(keys), strict=True):
             key, change = changes[index]
             route = node_ids, may_lack_space and change_needs_disk_space(key, change)
@@ -254,7 +266,7 @@ class Coordinator:
         rejection = await self.check_fence(fence, request.key, request.timeout_s)
         if rejection is not None:
             return rejection
-        await self.gate.wait([request.key], deadline_s - self._context.clock.monotonic_s())
+        await self.wait_while_held([request.key], deadline_s - self._context.clock.monotonic_s())
         change = new_read_back(self._context, fence)
         finished: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
         self.submit_one(request.key, change, request.needed, deadline_s, partial(tasks.set_result_once, finished))

@@ -13,9 +13,13 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
-from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+from kvstore.cluster.runtime.tasks import Tasks, poll_until, set_result_once
+from kvstore.cluster.write_path.hooks import WriteHooks
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
+
+PROTOCOL_WAIT_S = 0.5
+"""How long a request waits for live members to report their protocol versions, for example just after startup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +36,7 @@ class NodeServices:
     tasks: Tasks
     topology: Callable[[], Topology]
     node_id: int
+    hooks: WriteHooks
 
     def holds_partition(self, partition: int) -> bool:
         """Return True if this node has a replica of the partition. An invalid partition number gives False."""
@@ -45,6 +50,15 @@ class NodeServices:
     def other_replicas(self, partition: int) -> tuple[int, ...]:
         """Return the node ids of the partition's replicas, without this node."""
         return tuple(node_id for node_id in self.topology().replica_ids[partition] if node_id != self.node_id)
+
+    def older_members(self, protocol: int) -> list[int]:
+        return self.context.peer_health.older_members(self.topology().by_node_id.keys(), protocol)
+
+    async def settled_older_members(self, protocol: int) -> list[int]:
+        """Return older_members() after a short wait for the members that have not reported their version yet."""
+        protocols = self.context.peer_health.protocols
+        await poll_until(lambda: protocols.keys() >= set(self.older_members(protocol)), PROTOCOL_WAIT_S)
+        return self.older_members(protocol)
 
     async def ballots_durable(self) -> None:
         """Wait until the Paxos ballots issued so far may be sent, because an upper bound on them is stored on disk."""

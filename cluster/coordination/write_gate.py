@@ -11,38 +11,23 @@ during the gap begin together after it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Any
 
 from kvstore.cluster.model.key_set import KeySet
 from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.protocol.messages.snapshots import HoldReply, HoldWrites, ReleaseWrites
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import call_safely, set_result_once
+from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.write_path.batch import RunningWrites
+from kvstore.cluster.write_path.hooks import WriteHooks
 
 DRAIN_SHARE = 0.75
 """A hold waits for running writes for this fraction of its period. The rest is kept for the mark and the seal."""
 GAP_SHARE = 0.5
 """The gap after a period of holds, as a fraction of the time that the period took."""
-
-KeyedItems = Sequence[tuple[bytes, Any]]
-"""The writes of a batch or the operations of a transaction, each with its key."""
-
-
-class RunningWrites:
-    """Writes that have passed the gate together, and have not all finished."""
-
-    __slots__ = ("items", "unfinished")
-
-    def __init__(self, items: KeyedItems) -> None:
-        self.items = items
-        self.unfinished = len(items)
-
-    def touches(self, keys: KeySet) -> bool:
-        return any(key in keys for key, _ in self.items)
 
 
 @dataclass(slots=True)
@@ -55,11 +40,12 @@ class _Hold:
 
 
 class WriteGate:
-    """Tracks the writes that this node coordinates, and delays new ones while their keys are held."""
+    """Delays the new writes of this node's coordinator while their keys are held. It is attached only in that time."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, hooks: WriteHooks, running: Collection[RunningWrites]) -> None:
         self._now_s = clock.monotonic_s
-        self._running: set[RunningWrites] = set()
+        self._hooks = hooks
+        self._running = running
         self.holds: dict[str, _Hold] = {}
         """The holds of the current period, by name. It is empty between periods."""
         self._requested: dict[str, _Hold] = {}
@@ -75,44 +61,25 @@ class WriteGate:
 
     # -- writes ------------------------------------------------------------------------------------------------------
 
-    def delays(self, key: bytes, timeout_s: float) -> bool:
-        """Return True if a write must wait. A write that could time out while it waits is let through."""
-        return key in self._held and self._now_s() + timeout_s > self._began_s + self._length_s
+    def _delay(self, keys: Sequence[bytes], timeout_s: float, begin: Callable[[Sequence[int]], None]) -> None:
+        """Begin the writes whose keys are free now, and the others later. One that could time out is let through."""
+        may_wait = self._now_s() + timeout_s > self._began_s + self._length_s
+        free: list[int] = []
+        held: list[int] = []
+        for index, key in enumerate(keys):
+            (held if may_wait and key in self._held else free).append(index)
+        if held:
+            self.delayed += 1
+            self._waiting.append(([keys[index] for index in held], partial(begin, held)))
+        if free:
+            begin(free)
 
-    def call_when_released(self, keys: Sequence[bytes], begin: Callable[[], None]) -> None:
-        """Call `begin` once none of the keys is held any longer. At least one of them must be held now."""
-        self.delayed += 1
-        self._waiting.append((keys, begin))
-
-    async def wait(self, keys: Sequence[bytes], timeout_s: float) -> float:
-        """Wait until the keys may be written, and return what is left of the timeout."""
-        if not any(self.delays(key, timeout_s) for key in keys):
-            return timeout_s
-        deadline_s = self._now_s() + timeout_s
-        released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.call_when_released(keys, partial(set_result_once, released, None))
-        await released
-        return max(deadline_s - self._now_s(), 0.001)
-
-    def begin(self, items: KeyedItems) -> RunningWrites:
-        """Register writes that are starting. The caller must report their end with finish()."""
-        running = RunningWrites(items)
-        self._running.add(running)
+    def _on_finished(self, running: RunningWrites) -> None:
         for hold in self.holds.values():
-            if hold.reply is not None and running.touches(hold.keys):
-                hold.awaited.add(running)
-        return running
-
-    def finish(self, running: RunningWrites, count: int) -> None:
-        """Record that `count` of the writes have finished."""
-        running.unfinished -= count
-        if not running.unfinished:
-            self._running.discard(running)
-            for hold in self.holds.values():
-                hold.awaited.discard(running)
-                if hold.reply is not None and not hold.awaited:
-                    # A transaction starts to unlock its keys in a new task, just after it has returned its outcome.
-                    asyncio.get_running_loop().call_soon(self._reply_if_drained, hold)
+            hold.awaited.discard(running)
+            if hold.reply is not None and not hold.awaited:
+                # A transaction starts to unlock its keys in a new task, just after it has returned its outcome.
+                asyncio.get_running_loop().call_soon(self._reply_if_drained, hold)
 
     # -- holds -------------------------------------------------------------------------------------------------------
 
@@ -139,7 +106,7 @@ class WriteGate:
             if now_s >= next_s:
                 next_s = self._began_s + self._length_s
                 for hold in list(self.holds.values()):
-                    _reply(hold, is_drained=not hold.awaited)
+                    _reply(hold, is_drained=self._is_drained(hold))
         if self._timer is not None:
             self._timer.cancel()
         # Timers have a resolution of a millisecond, and may fire early by less than that.
@@ -152,15 +119,19 @@ class WriteGate:
             self._length_s = 0.0
         for hold in self._requested.values():
             self._length_s = max(self._length_s, hold.request.length_ms / 1000)
-            hold.awaited = {running for running in self._running if running.touches(hold.keys)}
             asyncio.get_running_loop().call_soon(self._reply_if_drained, hold)
         self.holds |= self._requested
         self._requested = {}
         self._update_held()
 
     def _reply_if_drained(self, hold: _Hold) -> None:
-        if not hold.awaited:
+        if self._is_drained(hold):
             _reply(hold, is_drained=True)
+
+    def _is_drained(self, hold: _Hold) -> bool:
+        if hold.reply is not None and not hold.awaited:
+            hold.awaited = {writes for writes in self._running if any(key in hold.keys for key, _ in writes.items)}
+        return not hold.awaited
 
     def _end(self, names: Iterable[str]) -> None:
         """End some holds, and start the writes that no other hold delays."""
@@ -183,6 +154,8 @@ class WriteGate:
 
     def _update_held(self) -> None:
         self._held = KeySet(keys for hold in self.holds.values() for keys in hold.request.ranges)
+        self._hooks.delay = self._delay if self.holds else None
+        self._hooks.on_finished = self._on_finished if self.holds else None
 
 
 def _reply(hold: _Hold, *, is_drained: bool) -> None:

@@ -28,7 +28,6 @@ from typing import Any, assert_never
 
 import structlog
 
-from kvstore.cluster.coordination.writing.batch import Witness
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.locks.managed_lock import ManagedLock, granted_outcome, outcome_of_change
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
@@ -60,6 +59,7 @@ from kvstore.cluster.protocol.messages.locks import (
 from kvstore.cluster.protocol.messages.replication import EarlyReply, NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+from kvstore.cluster.write_path.batch import Witness
 from kvstore.storage.keyspace import partition_of
 
 CONFIRM_TIMEOUT_S = 0.3

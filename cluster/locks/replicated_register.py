@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import Witness, batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
 from kvstore.cluster.model.consistency import Level
@@ -39,6 +38,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome
 from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.write_path.batch import Witness, batch_of_one
 from kvstore.storage.record import Record
 
 CONTENT_TYPE = "application/x-kvstore-register"

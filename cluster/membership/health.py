@@ -6,7 +6,7 @@ sending requests that it would reject. As with liveness, no acknowledged write d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from enum import IntFlag
 
 from kvstore.cluster.membership.distances import Distances
@@ -152,6 +152,17 @@ class PeerHealth:
     def supports_protocol(self, node_id: int, protocol: int) -> bool:
         """Return True if the node's current process has reported at least this protocol version."""
         return self.protocols.get(node_id, 0) >= protocol and node_id not in self._restarted
+
+    def older_members(self, members: Set[int], protocol: int) -> list[int]:
+        """Return the members whose protocol version is below `protocol`, or unknown although they are up."""
+        protocols = self.protocols
+        if protocols.keys() >= members and min(protocols.values()) >= protocol:
+            return []
+        return [
+            node_id
+            for node_id in members
+            if (protocols[node_id] < protocol if node_id in protocols else self._is_alive(node_id))
+        ]
 
     def keeps_request_logs(self, node_id: int) -> bool:
         """Return True if the node is known to store the request ids that make retries idempotent. Older releases drop

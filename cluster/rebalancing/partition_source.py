@@ -187,7 +187,7 @@ class PartitionSource:
         services = self._services
         took_s = services.context.clock.monotonic_s() - step.started_s
         await self._throttle.end_step(step, rows)
-        if services.replica.states.preimage_hooks and services.topology().change is None:
+        if services.hooks.on_change and services.topology().change is None:
             await asyncio.sleep(min(SNAPSHOT_PAUSE_SHARE * took_s, SNAPSHOT_PAUSE_S_MAX))
 
     def _store_dropped_count(self, dropped: int) -> None:

@@ -19,6 +19,8 @@ This module does no I/O, and the caller passes in the time.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kvstore.storage.ballot import NONE
 
 BARRIER_TIMEOUT_S = 60.0
@@ -44,25 +46,25 @@ class Barriers:
     each.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_active: Callable[[], None] = lambda: None) -> None:
+        """`on_active` is called before a barrier is opened or committed."""
+        self._on_active = on_active
         self._pending: dict[int, _Barrier] = {}
-        self._committed: dict[int, int] = {}
+        self.committed: dict[int, int] = {}
+        """The ballot of each committed barrier, by partition."""
         self.ended = 0
         """How often a barrier has been confirmed or cancelled. No tombstone is purged without that, on any member."""
 
     @property
     def is_active(self) -> bool:
-        """Return True if tombstone garbage collection is guarding any partition against late writes.
-
-        Usually it is not, and writes skip the extra checks.
-        """
-        return bool(self._pending or self._committed)
+        return bool(self._pending or self.committed)
 
     def open(self, partition: int, watermark: int, now_s: float) -> None:
         """Start watching a partition for late writes at or below `watermark`, in preparation for purging tombstones.
 
         This opens a barrier. It replaces the partition's open barrier, unless that one has the same ballot.
         """
+        self._on_active()
         barrier = self._pending.get(partition)
         if barrier is None or barrier.watermark != watermark:
             self._pending[partition] = _Barrier(watermark, now_s + BARRIER_TIMEOUT_S)
@@ -94,12 +96,13 @@ class Barriers:
         The caller has checked that no such write has arrived since open(), and that all replicas are equal up to that
         ballot.
         """
-        self._committed[partition] = max(watermark, self._committed.get(partition, NONE))
+        self._on_active()
+        self.committed[partition] = max(watermark, self.committed.get(partition, NONE))
         self.cancel(partition)
 
     def committed_ballot(self, partition: int) -> int:
         """Return the ballot up to which tombstone garbage collection blocks writes in the partition, or NONE."""
-        return self._committed.get(partition, NONE)
+        return self.committed.get(partition, NONE)
 
     def may_purge(self, partition: int, watermark: int) -> bool:
         """Return True if tombstones up to `watermark` may be purged from the partition.
@@ -115,7 +118,7 @@ class Barriers:
         From then on, the permanent GC watermark takes its place.
         """
         if self.committed_ballot(partition) <= watermark:
-            self._committed.pop(partition, None)
+            self.committed.pop(partition, None)
 
     def invalidate(self, partition: int) -> None:
         """Abandon tombstone garbage collection in a partition whose records were changed outside Paxos, as in recovery.
@@ -123,7 +126,7 @@ class Barriers:
         Both the open and the committed barrier are dropped.
         """
         self._pending.pop(partition, None)
-        self._committed.pop(partition, None)
+        self.committed.pop(partition, None)
 
     def cancel(self, partition: int) -> None:
         """Stop watching the partition for late writes on behalf of tombstone garbage collection.

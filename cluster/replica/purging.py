@@ -133,7 +133,7 @@ class Purger:
         Until then, the keys are cached as absent. Otherwise a request could load a row that is about to be deleted.
         """
         states = self._states
-        if states.preimage_hooks and states.before_purge is not None:
+        if states.hooks.on_change and states.before_purge is not None:
             await states.before_purge({key: ballot for key, ballot, _ in rows})
         cache = states.cache
         absent_states: dict[_Purge, ReplicaState] = {}

@@ -8,7 +8,7 @@ requests for it wait in arrival order.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import structlog
@@ -68,7 +68,8 @@ class Replica:
         self._clock = clock
         self._trees = states.trees
         self._acceptor = Acceptor()
-        self.barriers = Barriers()
+        self._hooks = states.hooks
+        self.barriers = Barriers(self._attach_barriers)
         """The barriers that guard old records against late writes while tombstones are garbage-collected."""
         self.states = states
         self._cache = self.states.cache
@@ -132,7 +133,7 @@ class Replica:
         changed: list[StateChange] = []
         flags = self._health.flags
         credible_max = self._clock.credible_max
-        decide = self._accept_function()
+        decide = self._hooks.decide_accept or self._acceptor.accept
         ticket = self._commits.open_batch
         keys = [accept.key for accept in accepts]
         try:
@@ -248,8 +249,8 @@ class Replica:
         partition = self._trees.partition_of(request.key)
         return self._health.partition_rejection(partition, type(request) is ReadRecord, not needs_no_space)
 
-    def _accept_function(self) -> Callable[[ReplicaState, Accept], AcceptorDecision]:
-        return self._accept_with_barriers if self.barriers.is_active else self._acceptor.accept
+    def _attach_barriers(self) -> None:
+        self._hooks.decide_accept = self._accept_with_barriers
 
     def peek_readable(self, key: bytes) -> ReplicaState | None:
         """Return the key's state if it is committed and available at once, and this node is healthy, or else None."""
@@ -303,7 +304,7 @@ class Replica:
         if type(request) is Accept:
             if request.record.weak and request.record.ballot == request.record.version:
                 self.weak_accepts[self._trees.partition_of(request.key)] += 1
-            decision = self._accept_function()(state, request)
+            decision = (self._hooks.decide_accept or self._acceptor.accept)(state, request)
         else:
             decision = self._acceptor.prepare(state, request)
         if decision.state is not state:
@@ -317,6 +318,8 @@ class Replica:
         purge is already confirmed, a late write is rejected. Otherwise the write is processed as usual, and prevents
         the purge if it changes the record.
         """
+        if not self.barriers.is_active:
+            self._hooks.decide_accept = None
         partition = self._trees.partition_of(request.key)
         ballot = request.record.ballot
         refusal = self._acceptor.refuse_below_barrier(state, request, self.barriers.committed_ballot(partition))

@@ -5,7 +5,7 @@ The cache is always at least as new as the disk: a state stays cached until the 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import repeat
@@ -14,14 +14,13 @@ from kvstore.cluster.protocol.acceptor import AcceptorDecision
 from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record, digests_of
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
+from kvstore.cluster.write_path.hooks import WriteHooks
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.keyspace import hash_of, hashes_of, slices_of
 from kvstore.storage.record import Record, ReplicaState
 
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
 """A change to one key, as (key, cache entry, previous record, the Paxos acceptor's decision)."""
-OnAccepted = Callable[[Sequence[tuple[bytes, Record | None, Record]], int], None]
-"""Receives accepted writes as (key, old record, new record), and the number of the disk commit that stores them."""
 
 BULK_KEYS_MIN = 3
 """The number of keys that one message must change before the bulk path of write_all() is faster than single writes."""
@@ -32,6 +31,7 @@ class KeyStates:
 
     def __init__(
         self,
+        hooks: WriteHooks,
         commits: GroupCommit,
         trees: HashTrees,
         watermarks: PartitionWatermarks,
@@ -43,6 +43,7 @@ class KeyStates:
         `on_displaced(key, record)` is called after an overwritten weak write has been saved on disk to be proposed
         again.
         """
+        self.hooks = hooks
         self.commits = commits
         self.trees = trees
         self.watermarks = watermarks
@@ -54,18 +55,8 @@ class KeyStates:
         """For each partition whose tombstones are being purged, the keys that have changed since the purge began."""
         self._watermarks_ticket = 0
         self._is_eviction_paused = False
-        self.on_accepted: OnAccepted = lambda *_: None
-        """Is called with the writes that this replica accepts, except for records that recovery restores."""
-        self.on_weak_overwritten: Callable[[bytes, int, Record], None] = lambda *_: None
-        """Is called with the key and version of each weak write that this replica replaces, and with the new record."""
-        self.preimage_hooks: list[Callable[[Sequence[tuple[bytes, Record | None, Record | None]]], None]] = []
-        """The callbacks of open snapshots. They receive the keys that change, as (key, old record, new record)."""
         self.before_purge: Callable[[Mapping[bytes, int]], Awaitable[None]] | None = None
         """Is awaited with the keys and ballots of the rows that a purge is about to delete."""
-
-    def subscribe_accepted(self, on_accepted: OnAccepted) -> None:
-        """Register the one callback that receives every record that this replica accepts."""
-        self.on_accepted = on_accepted
 
     def write(self, key: bytes, entry: CacheEntry | None, before: Record | None, decision: AcceptorDecision) -> int:
         """Apply a Paxos acceptor's decision to the cache, queue it for the next disk commit, and return that commit's
@@ -77,16 +68,17 @@ class KeyStates:
         """
         if self.purging:
             self.exclude_from_purge(key)
+        hooks = self.hooks
         state = decision.state
         ticket = self.commits.put(key, state)
         digest = None if entry is None else entry.digest
         if state.record is not before:
-            for save_preimages in self.preimage_hooks:
-                save_preimages(((key, before, state.record),))
-            if entry is not None and state.record is not None:
-                self.on_accepted(((key, before, state.record),), ticket)
-            if before is not None and before.weak and state.record is not None:
-                self.on_weak_overwritten(key, before.version, state.record)
+            for on_change in hooks.on_change:
+                on_change(((key, before, state.record),))
+            if hooks.on_accepted and entry is not None and state.record is not None:
+                hooks.on_accepted(((key, before, state.record),), ticket)
+            if before is not None and before.weak and state.record is not None and hooks.on_weak_overwritten:
+                hooks.on_weak_overwritten(key, before.version, state.record)
             old_digest = digest if digest is not None else digest_of_record(key, before)
             digest = digest_of_record(key, state.record)
             if digest != old_digest:
@@ -113,6 +105,7 @@ class KeyStates:
                 self.write(*change)
             self.shrink()
             return
+        hooks = self.hooks
         states = {}
         entries = {}
         accepted = []
@@ -126,16 +119,17 @@ class KeyStates:
                 old_digest = digest_of_record(key, before) if entry.digest is None else entry.digest
                 entry.digest = digest = digest_of_record(key, record)
                 digests.append((entry.position, old_digest, digest))
-                if before is not None and before.weak:
-                    self.on_weak_overwritten(key, before.version, record)
+                if before is not None and before.weak and hooks.on_weak_overwritten:
+                    hooks.on_weak_overwritten(key, before.version, record)
                 if decision.displaced is not None:
                     self._write_displaced(key, decision.displaced)
         self._exclude_all_from_purge(states)
         ticket = self.commits.put_all(states, self.trees.replace_digests(digests))
         if accepted:
-            for save_preimages in self.preimage_hooks:
-                save_preimages(accepted)
-            self.on_accepted(accepted, ticket)
+            for on_change in hooks.on_change:
+                on_change(accepted)
+            if hooks.on_accepted:
+                hooks.on_accepted(accepted, ticket)
         self.cache.update_sizes(entries)
         self.shrink()
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.reading.listing import EXPIRED_READS_MAX, KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock, votes_below_quorum
-from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.services import PROTOCOL_WAIT_S, NodeServices
 from kvstore.cluster.coordination.write_gate import DRAIN_SHARE, GAP_SHARE
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
@@ -69,8 +69,6 @@ CHECK_SHARE = 0.4
 """The fraction of the remaining time for which an attempt may look for undecided keys beyond its first page."""
 UNDECIDED_KEYS_MAX = 10_000
 """An attempt stops looking for undecided keys once it has found this many."""
-PROTOCOL_WAIT_S = 0.5
-"""How long a listing waits for live members to report their protocol versions, for example just after startup."""
 CLOCK_WRONG = "its clock is wrong, so it cannot tell which values have expired"
 
 ReadPage = Callable[[ListingSnapshot, float], Awaitable[ListOutcome]]

@@ -112,7 +112,7 @@ class RangeMarks:
         if len(self._marks) >= MARKS_MAX:
             return MarkRefused(MarkRefusal.TOO_MANY)
         if not self._marks:
-            self._states.preimage_hooks.append(self._on_changes)
+            self._states.hooks.on_change.append(self._on_changes)
         watermarks = dict(services.watermarks.gc_watermarks)
         keys = KeySet(request.ranges)
         mark = _Mark(request.ranges, keys, generation_of(services), watermarks, services.commits.ticket, self._now_s())
@@ -237,7 +237,7 @@ class RangeMarks:
             self._free(mark, _GONE)
             self._marked = None
             if not self._marks:
-                self._states.preimage_hooks.remove(self._on_changes)
+                self._states.hooks.on_change.remove(self._on_changes)
 
 
 def _restore(block: RangeBlock, preimages: dict[bytes, Record | None], query: RangeQuery) -> None:

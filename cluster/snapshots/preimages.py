@@ -151,7 +151,7 @@ class SnapshotPreimages:
         self._data_directory = data_directory
         self._now_s = services.context.clock.monotonic_s
         self._stores: dict[str, PreimageStore] = {}
-        self._hooks = services.replica.states.preimage_hooks
+        self._hooks = services.hooks.on_change
         self.saved_ms = 0
         """When this node last learned that a backup was completed, in Unix milliseconds, or 0 if it has not since
         startup.

@@ -55,7 +55,7 @@ from kvstore.cluster.protocol.versions import (
     TRANSACTION_PROTOCOL,
 )
 from kvstore.cluster.runtime.byte_pool import BytePool
-from kvstore.cluster.runtime.tasks import poll_until, set_result_once
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.batch_transaction import Batch, BatchTransaction
 from kvstore.cluster.transactions.confirmation import IntentChecker
@@ -90,8 +90,6 @@ HELD_S_MAX = 5.0
 """A transaction is aborted once it has kept other requests waiting for a key for this long."""
 SMALL_INTENT_BYTES = 16 << 10
 """An abandoned intent of at most this size is resolved at once, without waiting behind large ones."""
-PROTOCOL_WAIT_S = 0.5
-"""How long a request waits for live members to report their protocol versions, for example just after startup."""
 EXPIRY_BATCH_S = 0.1
 """How long finished transactions are collected, so that the TTLs of their stored outcomes are set in one batch."""
 SWEEP_EVERY_S = 600.0
@@ -114,6 +112,7 @@ class TransactionService:
         self._first_ballots = FirstBallots(services, unprepared)
         self._services = services
         self._context = services.context
+        self._older_members = services.older_members
         self._coordinator = coordinator
         self._now_s = services.context.clock.monotonic_s
         self._running: set[int] = set()
@@ -145,13 +144,13 @@ class TransactionService:
         pending = self._with_record(request, deadline_s)
         request.record_keys.append(pending.record_key)
         may_share = can_be_batched(request, self._services.topology().majority)
-        outcome = await self._batcher.submit(pending) if may_share and not self.older_members(BATCH_PROTOCOL) else None
+        outcome = await self._batcher.submit(pending) if may_share and not self._older_members(BATCH_PROTOCOL) else None
         return outcome or await self._run_with_retries(pending)
 
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""
-        protocol = max(request.protocol, TRANSACTION_PROTOCOL)
-        if self.older_members(protocol) and (older := await self.settled_older_members(protocol)):
+        protocol = max(request.protocol, TRANSACTION_PROTOCOL)  # An older node would return an intent as a value.
+        if self._older_members(protocol) and (older := await self._services.settled_older_members(protocol)):
             return NotYetSupported(self._services.topology().names(older))
         if request.idempotency_key is not None and (created_ms := request.idempotency_key.created_ms):
             if self._unprepared.is_in_the_future(created_ms):
@@ -172,29 +171,6 @@ class TransactionService:
             elif rejection is not None:
                 return rejection
         return None
-
-    def older_members(self, protocol: int = TRANSACTION_PROTOCOL) -> list[int]:
-        """Return the ids of the members whose protocol version is below `protocol`, or unknown although they are up.
-
-        By default these are the members too old for transactions. They could mistake the provisional record that locks
-        a key (an intent) for a value, and return it to a client.
-        """
-        protocols = self._context.peer_health.protocols
-        is_alive = self._context.transport.is_alive
-        members = self._services.topology().by_node_id
-        if protocols.keys() >= members.keys() and min(protocols.values()) >= protocol:
-            return []
-        return [
-            node_id
-            for node_id in members
-            if (protocols[node_id] < protocol if node_id in protocols else is_alive(node_id))
-        ]
-
-    async def settled_older_members(self, protocol: int) -> list[int]:
-        """Return older_members() after a short wait for the members that have not reported their version yet."""
-        protocols = self._context.peer_health.protocols
-        await poll_until(lambda: protocols.keys() >= set(self.older_members(protocol)), PROTOCOL_WAIT_S)
-        return self.older_members(protocol)
 
     async def _run_single_operation(
         self, key: bytes, operation: AtomicOperation, needed: int, deadline_s: float
@@ -276,7 +252,7 @@ class TransactionService:
         deadlock.
         """
         return (
-            not self.older_members(PRIORITY_LOCK_PROTOCOL) and self._check_replicas(request, PRIORITY_LOCK_KEY) is None
+            not self._older_members(PRIORITY_LOCK_PROTOCOL) and self._check_replicas(request, PRIORITY_LOCK_KEY) is None
         )
 
     def _new_attempt(
@@ -293,7 +269,7 @@ class TransactionService:
         if is_first and (
             request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
         ):
-            if created_ms and not self.older_members(FIRST_BALLOT_PROTOCOL):
+            if created_ms and not self._older_members(FIRST_BALLOT_PROTOCOL):
                 runner.first_ballot = self._first_ballots.claim(record_key, created_ms)
             if not runner.first_ballot:
                 runner.prepare_commit(record_key)
@@ -319,7 +295,7 @@ class TransactionService:
             return await txn.run(
                 in_order=strategy is LockStrategy.IN_ORDER,
                 unlocked_keys=unlocked_keys,
-                may_unlock_later=is_majority and not self.older_members(OUTCOME_LOOKUP_PROTOCOL),
+                may_unlock_later=is_majority and not self._older_members(OUTCOME_LOOKUP_PROTOCOL),
                 check_locally=check_locally,
             )
         finally:
@@ -486,7 +462,7 @@ class TransactionService:
 
         found = await propose(record_key, READ_BACK)
         txn_outcome = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
-        if txn_outcome is None or self.older_members():
+        if txn_outcome is None or self._older_members(TRANSACTION_PROTOCOL):
             return
         is_unlocked = True
         for key in txn_outcome.versions:  # One key at a time, because the values may be large.

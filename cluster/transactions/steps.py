@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.expiry import is_expired, needs_read_back
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.joint_confirmation import confirms_with
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
@@ -31,6 +30,7 @@ from kvstore.cluster.protocol.versions import JOINT_CONFIRMATION_PROTOCOL
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.transaction import Observe
+from kvstore.cluster.write_path.batch import ChangeBatch
 from kvstore.storage.ballot import NONE, ballot_of
 
 RESOLVE_TIMEOUT_S = 2.0

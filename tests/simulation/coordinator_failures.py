@@ -8,10 +8,10 @@ from itertools import count
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.model.intents import TransactionStep, TxnApplied, WriteIntent
 from kvstore.cluster.model.operations import AddAction, AtomicOperation
 from kvstore.cluster.transactions.write_batcher import OPERATIONS_MAX
+from kvstore.cluster.write_path.batch import ChangeBatch
 from tests.simulation.history import Violation
 from tests.simulation.machine import Machine
 from tests.simulation.options import SimulationOptions

@@ -14,7 +14,6 @@ from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
-from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.history.enforcement import PolicyEnforcer
@@ -48,6 +47,7 @@ from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.transactions.transaction import Propose, Transaction
+from kvstore.cluster.write_path.batch import ChangeBatch
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.ranges import RangeBlock, RangeQuery, digest_of

@@ -25,13 +25,13 @@ from typing import NamedTuple, TypeGuard, cast
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.model.changes import Compute, PutChange
 from kvstore.cluster.model.intents import WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import ConditionKind, Conflict, NodeOverloaded, WriteOk
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome
 from kvstore.cluster.protocol.writes.retries import request_id_of
+from kvstore.cluster.write_path.batch import ChangeBatch, PendingWrite
 from kvstore.storage.ballot import NONE
 
 GRACE_PERIOD_S = 0.1

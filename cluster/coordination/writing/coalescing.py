@@ -28,7 +28,6 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.model.changes import READ_BACK, PutChange, is_plain_put
 from kvstore.cluster.model.operations import AtomicOperation, is_touch_only
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk
@@ -36,6 +35,7 @@ from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBac
 from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.runtime.ballot_clock import ballot_below
+from kvstore.cluster.write_path.batch import ChangeBatch, PendingWrite
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 

@@ -21,7 +21,6 @@ from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, SLOW_REPLICA_S, HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.early_replies import choose_witness, with_witness
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, Witness
 from kvstore.cluster.coordination.writing.joint_confirmation import confirms_with
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.topology import Topology
@@ -45,6 +44,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.protocol.writes.retries import request_id_of
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.write_path.batch import ChangeBatch, Witness
 from kvstore.storage.keyspace import slices_of
 
 Resubmit = Callable[[ChangeBatch, Sequence[int], tuple[int, ...]], None]

@@ -15,11 +15,11 @@ from collections.abc import Callable
 from itertools import takewhile
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.model.intents import BUSY, ResolveIntent, TxnAttempt, WriteIntent, intent_of
 from kvstore.cluster.model.requests import NodeOverloaded
+from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.storage.record import Record
 
 INTENT_CHECK_INTERVAL_S = 0.25

@@ -14,9 +14,9 @@ from collections import deque
 from itertools import islice
 
 from kvstore.cluster.coordination.driver import HasDeadline
-from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.model.changes import Merge, is_unconditional_put
 from kvstore.cluster.model.requests import NodeOverloaded
+from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.storage.ballot import NONE
 
 QUEUE_MAX = 1_000

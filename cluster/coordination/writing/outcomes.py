@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import assert_never
 
 from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
-from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute, ComputeResult, Merge, PutChange, ReadBack
 from kvstore.cluster.model.intents import AllowExpiry, CommitOrAbort, ResolveIntent, WriteIntent
@@ -15,6 +14,7 @@ from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome,
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.protocol.writes.extra_replication import ExtraReplication
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen
+from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 

@@ -20,7 +20,7 @@ an unknown outcome, whereas a rejected prepare has changed nothing. So the prima
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 from typing import cast
@@ -29,7 +29,6 @@ import structlog
 
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.cas_queue import CasQueues, cas_change_in
 from kvstore.cluster.coordination.writing.coalescing import (
     RESERVED_BALLOTS,
@@ -38,7 +37,6 @@ from kvstore.cluster.coordination.writing.coalescing import (
     coalesce_retry_safe,
     pop_conflicting,
 )
-from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
@@ -46,7 +44,16 @@ from kvstore.cluster.coordination.writing.outcomes import outcome_of, replicate_
 from kvstore.cluster.coordination.writing.rounds import TickBatch, split_accepts, vote_counter
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, ComparingPrepareRound, PrepareRound
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import READ_BACK, Compute, ComputeResult, Merge, PutChange, ReadBack, is_plain_put
+from kvstore.cluster.model.changes import (
+    READ_BACK,
+    Compute,
+    ComputeResult,
+    Merge,
+    PutChange,
+    ReadBack,
+    is_plain_put,
+    is_unconditional_put,
+)
 from kvstore.cluster.model.intents import ResolveIntent, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
@@ -56,6 +63,7 @@ from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.protocol.writes.fast_path import accept_after_promises, fast_path_accept
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.write_path.batch import ChangeBatch, PendingWrite
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -74,14 +82,13 @@ log = structlog.get_logger()
 class Primary:
     """Queues and proposes the strong writes of the keys for which this node is the primary."""
 
-    def __init__(
-        self, services: NodeServices, contention: ContentionTracker, rules: FastPathRules, clock_offset_max_s: float
-    ) -> None:
+    def __init__(self, services: NodeServices, rules: FastPathRules, clock_offset_max_s: float) -> None:
         self.context = context = services.context
         self.own_id = services.node_id
         self.prepared = rules.prepared
         self._topology = topology = services.topology
-        self.contention = contention
+        self.contention = rules.contention
+        self._hooks = services.hooks
         self._rules = rules
         self._clock_offset_max_ms = int(clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
@@ -94,7 +101,6 @@ class Primary:
         self.intent_waiters = IntentWaitQueues(context, self._requeue)
         self.rejected = 0
         """The number of writes that were rejected because their key's queue was too long."""
-        self._start_filter: Callable[[PendingWrite], bool] | None = None
 
     def submit(self, batch: ChangeBatch, indexes: Sequence[int] = (0,), *, from_cas_queue: bool = False) -> None:
         """Propose the batch's writes at `indexes`, each after the earlier writes of its key have finished.
@@ -114,22 +120,13 @@ class Primary:
             write = PendingWrite(batch, index, key, change, deadline_s)
             if is_new_single and not self._admit(write):
                 return
-            if is_new_single and (cas_change := cas_change_in(change)) is not None:
+            if is_new_single and not is_unconditional_put(change) and (cas_change := cas_change_in(change)):
                 self._cas_queues.submit(write, cas_change)
             elif key in queues:
                 self._enqueue(write)
             else:
                 queues[key] = None
                 start(write)
-
-    def set_start_filter(self, may_start: Callable[[PendingWrite], bool] | None) -> None:
-        """Install a callback that decides whether each write may start, or remove the callback by passing None.
-
-        The callback is installed only while the primary role moves to another node (primary_handoff.py), so it costs
-        nothing at other times. If the callback returns False, it must call `resume` for the write or `release` for its
-        key.
-        """
-        self._start_filter = may_start
 
     def resume(self, write: PendingWrite) -> None:
         """Propose a write that was held back while the primary role moved between nodes."""
@@ -293,8 +290,8 @@ class Primary:
 
     def _startable(self, writes: list[PendingWrite]) -> list[PendingWrite]:
         """Return the writes that can start now. The others wait for a change of primary, or for a locked key."""
-        if self._start_filter is not None:
-            writes = list(filter(self._start_filter, writes))
+        if self._hooks.may_propose is not None:
+            writes = list(filter(self._hooks.may_propose, writes))
         if self.intent_waiters.by_key:
             return [write for write in writes if not self._wait_for_intent(write)]
         return writes

@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Container
 from functools import partial
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.coordination.writing.forwarding import Resubmit
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.link.transport import send_request
@@ -24,6 +23,7 @@ from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, RebalancingAck
 from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.runtime.tasks import poll_until
+from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.storage.keyspace import partition_of
 
 HOLD_S = 0.4
@@ -47,6 +47,7 @@ class PrimaryHandoff:
     def __init__(self, services: NodeServices, primary: Primary, resubmit: Resubmit) -> None:
         self._context = services.context
         self._primary = primary
+        self._hooks = services.hooks
         self._resubmit = resubmit
         self._tasks = services.tasks
         self._topology = services.topology
@@ -138,11 +139,11 @@ class PrimaryHandoff:
 
     def _start_redirecting(self) -> None:
         self._redirect_until_s = self._now_s() + REDIRECT_S
-        self._primary.set_start_filter(self._may_start)
+        self._hooks.may_propose = self._may_start
 
     def _hold(self, partitions: Container[int]) -> None:
         self._holds.append(partitions)
-        self._primary.set_start_filter(self._may_start)
+        self._hooks.may_propose = self._may_start
 
     def _release_hold(self, partitions: Container[int]) -> None:
         self._holds.remove(partitions)
@@ -171,5 +172,5 @@ class PrimaryHandoff:
             self._held[key] = write
             return False
         if not is_redirecting and not self._holds:
-            self._primary.set_start_filter(None)
+            self._hooks.may_propose = None
         return True

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Generic, Protocol, TypeVar
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.membership.topology import ReplicaQuorum, Topology
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
 from kvstore.cluster.protocol.messages.replication import (
@@ -32,6 +31,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.write_path.batch import PendingWrite
 
 FALLBACK_DELAY_S = 0.05
 """After one replica has refused a write in a batch, how long the write waits for the other replicas before it is
@@ -120,7 +120,7 @@ def _merge_groups(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[Repli
 
 
 class RoundOwner(Protocol):
-    """The component that sends a batch of writes to replicas and handles the results: a Primary or a WeakWriter."""
+    """What a round needs of the component whose writes it carries."""
 
     context: ProtocolContext
 

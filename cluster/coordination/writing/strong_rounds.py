@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.outcomes import reply_early
@@ -33,6 +32,7 @@ from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, R
 from kvstore.cluster.protocol.writes.fast_path import accept_after_promises
 from kvstore.cluster.protocol.writes.proposer import Chosen
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.write_path.batch import ChangeBatch, PendingWrite
 
 
 class StrongRoundOwner(Protocol):

@@ -68,7 +68,6 @@ class TombstoneCollector:
         self._comparer = comparer
         self._purge_after_s = purge_after_s
         self._passes = 0
-        self._purgeable_at_start_s = services.context.clock.monotonic_s() - max(purge_after_s - clock_offset_max_s, 0.0)
         self.blocked_by: dict[int, str] = {}
         """Why the last attempt to purge tombstones failed, for each partition whose GC this node drives."""
 
@@ -146,15 +145,6 @@ class TombstoneCollector:
             if watermark is None
             else max(self._services.context.ballots.now_ms() - unix_ms_of(watermark), 0) / 1000
         )
-
-    def highest_before_start(self) -> int:
-        """Return the highest GC watermark that this node can have agreed to before it last started.
-
-        A restart makes the node forget such agreements (its committed barriers), but the other replicas may still purge
-        up to that ballot.
-        """
-        context = self._services.context
-        return context.ballots.ballot_at_age(int((context.clock.monotonic_s() - self._purgeable_at_start_s) * 1000))
 
     def _next_watermark(self) -> int | None:
         """Return the next GC watermark, the ballot up to which tombstones are old enough to be purged.

@@ -123,7 +123,7 @@ class ClusterOperations:
 
     async def members_without(self, protocol: int) -> tuple[Sequence[str], Sequence[str]]:
         """Return the names of the members that are down, and of those whose peer protocol is below `protocol`."""
-        older = await self._cluster.transactions.settled_older_members(protocol)
+        older = await self._cluster.services.settled_older_members(protocol)
         topology = self._state.topology()
         is_alive = self._cluster.context.transport.is_alive
         down = [node_id for node_id in topology.by_node_id if not is_alive(node_id)]

@@ -97,7 +97,7 @@ class ClusterView:
 
     def supports_request_ids(self) -> bool:
         """Return True if every member's release can detect a retried write by its client-generated request id."""
-        return not self._cluster.transactions.older_members(REQUEST_LOG_PROTOCOL)
+        return not self._cluster.peer_health.older_members(self.topology.by_node_id.keys(), REQUEST_LOG_PROTOCOL)
 
     def request_time_ms(self) -> int | None:
         """Return the timestamp for clients to put into the ids that make their writes safe to retry.

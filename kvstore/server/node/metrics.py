@@ -229,7 +229,7 @@ class ClusterMetrics:
         counter(
             "kvstore_held_writes",
             "The number of writes, batches and transactions that waited at this node for a snapshot listing.",
-            lambda: cluster.coordinator.gate.delayed,
+            lambda: cluster.write_gate.delayed,
         )
         counter(
             "kvstore_scrubbed_rows",

@@ -20,7 +20,6 @@ from kvstore.cli.main import main
 from kvstore.cluster.coordination.reading.range_reader import RangeReader
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.writing import primary
-from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.topology import Topology
@@ -28,6 +27,7 @@ from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.transactions import service as transaction_service
+from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.server.http.connections import listener
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.sqlite import writer

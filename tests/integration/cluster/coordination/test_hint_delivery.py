@@ -403,16 +403,16 @@ async def test_oldest_hint_and_oldest_write_in_flight_are_tracked_per_partition(
     cluster.network.add_rule(Delivery.SILENT, Accept)
     writing = asyncio.create_task(cluster.put(0, KEY, b"slow", level=Level.WEAK, needed=2, timeout_s=1))
     await asyncio.sleep(0.5)
-    oldest_in_flight = node.weak_writer.oldest_version(partition)
+    oldest_in_flight = node.weak_writes.oldest_version(partition)
     outcome = await writing
     assert isinstance(outcome, Unknown)
     assert oldest_in_flight == outcome.version
-    assert node.weak_writer.oldest_version(partition) is None
+    assert node.weak_writes.oldest_version(partition) is None
     take_down(cluster, 2)
     cluster.network.add_rule(Delivery.DELIVERED, target=1)
     older = assert_hinted(await cluster.put(0, KEY, b"1", level=Level.WEAK))
     newer = assert_hinted(await cluster.put(0, KEY, b"2", level=Level.WEAK))
-    assert node.weak_writer.oldest_version(partition) is None
+    assert node.weak_writes.oldest_version(partition) is None
     assert node.hints.oldest_version(partition) == older.version
     assert node.hints.oldest_version(partition + 1) is None
     assert added == [(partition, older.version), (partition, newer.version)]
@@ -449,4 +449,4 @@ async def test_weak_write_stops_counting_as_in_flight_however_it_ends(ending: st
         await cluster.put(3, key, b"value", level=level, timeout_s=1)
     node.disk_ready.set()
     await asyncio.sleep(0.1)
-    assert node.weak_writer.oldest_version(node.trees.partition_of(key)) is None
+    assert node.weak_writes.oldest_version(node.trees.partition_of(key)) is None

@@ -19,7 +19,7 @@ async def test_deletion_slows_down_but_finishes_while_a_snapshot_is_open(has_sna
     await cluster.put(0, b"key", b"value")
     await until(lambda: cluster.values_on_disk(b"key")[1])
     if has_snapshot:
-        node.replica.states.preimage_hooks.append(lambda _: None)
+        node.hooks.on_change.append(lambda _: None)
     loop = asyncio.get_running_loop()
     node.disk_ready.clear()
     loop.call_later(COMMIT_S, node.disk_ready.set)

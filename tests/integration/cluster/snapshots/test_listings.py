@@ -82,7 +82,7 @@ async def test_listings_finish_under_constant_writes_and_delay_only_their_range(
     await asyncio.gather(*(list_repeatedly(number % 2) for number in range(16)))
     for writer in writers:
         assert writer.cancel(), writer.exception()
-    assert cluster.nodes[0].coordinator.gate.delayed > 0
+    assert cluster.nodes[0].write_gate.delayed > 0
     assert max(waits.pop("out/put")) < 2 * usual_s["out/put"]
     assert all(max(times) < usual_s[kind] + 0.1 for kind, times in waits.items())
 

@@ -31,9 +31,9 @@ async def test_members_resume_commits_by_themselves_if_the_resume_request_is_los
 async def test_idle_snapshot_is_dropped() -> None:
     cluster = await form_cluster()
     await cluster.nodes[0].snapshots.take()
-    assert all(node.replica.states.preimage_hooks for node in cluster.nodes)
+    assert all(node.hooks.on_change for node in cluster.nodes)
     await asyncio.sleep(IDLE_S_MAX + 2 * PAUSE_S_MAX)
-    assert not any(node.replica.states.preimage_hooks for node in cluster.nodes)
+    assert not any(node.hooks.on_change for node in cluster.nodes)
 
 
 @pytest.mark.usefixtures("slow_background_checks")

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Sequence
 import pytest
 
 from kvstore.cluster.coordination.writing import rounds
-from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
@@ -35,6 +34,7 @@ from kvstore.cluster.protocol.messages.replication import (
     PrepareMany,
     ReadRecord,
 )
+from kvstore.cluster.write_path.batch import batch_of_one
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState

@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
@@ -39,6 +38,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.states import BULK_KEYS_MIN
+from kvstore.cluster.write_path.batch import ChangeBatch
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import (

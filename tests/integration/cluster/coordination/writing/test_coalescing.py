@@ -8,7 +8,6 @@ from collections import deque
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.writing.batch import PendingWrite, batch_of_one
 from kvstore.cluster.coordination.writing.coalescing import (
     DEADLINE_SPREAD_S_MAX,
     REMAINING_S_MIN,
@@ -32,6 +31,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.messages.replication import AcceptMany, Change, PeerRequest, ReadRecord
 from kvstore.cluster.runtime.ballot_clock import ballot_below
+from kvstore.cluster.write_path.batch import PendingWrite, batch_of_one
 from kvstore.storage.ballot import node_id_of
 from tests.integration.cluster.request_helpers import assert_written
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, Rule, form_cluster

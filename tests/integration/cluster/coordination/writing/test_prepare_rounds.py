@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from kvstore.cluster.coordination.writing import primary
-from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
 from kvstore.cluster.model.changes import READ_BACK, PutChange
 from kvstore.cluster.model.consistency import Level
@@ -29,6 +28,7 @@ from kvstore.cluster.protocol.messages.replication import (
     ReadRecord,
 )
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
+from kvstore.cluster.write_path.batch import batch_of_one
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record

@@ -8,11 +8,11 @@ import pytest
 
 from kvstore.cluster.admission.controller import SHORT_QUEUE, WINDOW_S
 from kvstore.cluster.coordination.writing import key_queue
-from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome
+from kvstore.cluster.write_path.batch import batch_of_one
 from tests.support.in_process_cluster import ROUND_TRIP_S, Delivery, form_cluster
 
 

@@ -173,7 +173,7 @@ async def test_write_counts_as_in_flight_until_a_replica_has_it() -> None:
     cluster.nodes[0].disk_ready.clear()
     key = KEYS[0]
     partition = partition_of(key, cluster.topology.partitions)
-    writer = cluster.nodes[0].weak_writer
+    writer = cluster.nodes[0].weak_writes
     assert writer.oldest_version(partition) is None
     write = asyncio.create_task(cluster.put(0, key, b"new", level=Level.WEAK, timeout_s=2))
     await asyncio.sleep(ROUND_TRIP_S)
@@ -250,4 +250,4 @@ async def test_write_is_not_sent_if_too_few_replicas_remain_at_the_end_of_the_ti
     assert outcomes == [ReplicasUnavailable(2, int(is_own_healthy), ("n0",) if is_own_healthy else ())]
     await asyncio.sleep(1)
     assert cluster.values_on_disk(KEYS[0]) == [b"before"] * 3
-    assert node.weak_writer.oldest_version(partition_of(KEYS[0], cluster.topology.partitions)) is None
+    assert node.weak_writes.oldest_version(partition_of(KEYS[0], cluster.topology.partitions)) is None

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.protocol.versions import PRIORITY_LOCK_PROTOCOL, REQUEST_LOG_PROTOCOL
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import SystemClock
+from kvstore.cluster.write_path.batch import batch_of_one
 from kvstore.storage.request_log import RequestId
 from tests.unit.cluster.restarted_peers import PEER, peers_after_restart
 

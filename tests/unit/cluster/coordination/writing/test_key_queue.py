@@ -7,9 +7,9 @@ from itertools import repeat
 import pytest
 
 from kvstore.cluster.coordination.writing import key_queue
-from kvstore.cluster.coordination.writing.batch import PendingWrite, batch_of_one
 from kvstore.cluster.coordination.writing.key_queue import BURST_S, QUEUE_MAX, QUEUE_MIN, SHORT_WAIT_S, KeyQueue
 from kvstore.cluster.model.changes import PutChange
+from kvstore.cluster.write_path.batch import PendingWrite, batch_of_one
 
 FAR_DEADLINE_S = 1_000.0
 WRITE: PendingWrite = batch_of_one(b"key", PutChange(b"", ""), 2, FAR_DEADLINE_S, lambda outcome: None).pending()

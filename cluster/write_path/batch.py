@@ -1,4 +1,4 @@
-"""The two types that carry writes from the coordinator to the replicas: ChangeBatch and PendingWrite.
+"""The types that carry writes from the coordinator to the replicas.
 
 A ChangeBatch holds what the writes of one request have in common. A single write is a batch of one. A PendingWrite is
 one write of a batch while that write is queued or being proposed.
@@ -104,6 +104,13 @@ class PendingWrite(msgspec.Struct, eq=False):
         on_outcomes = partial(report_single, on_outcome)
         changes = (batch.changes[self.index],)
         return replace(batch, changes=changes, deadline_s=self.deadline_s, on_outcomes=on_outcomes, is_coalesced=False)
+
+
+class RunningWrites(msgspec.Struct, eq=False):
+    """The writes of a batch or the operations of a transaction, each with its key, until all have finished."""
+
+    items: Sequence[tuple[bytes, Any]]
+    unfinished: int
 
 
 def batch_of_one(

@@ -1,0 +1,53 @@
+"""The places where features attach to the path of a write.
+
+The coordinator, the primary and the replica call these hooks, and do not know the features behind them. A feature adds
+its callback when it begins to need it, and removes it afterwards. A feature that is not in use therefore runs no code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from kvstore.cluster.protocol.acceptor import AcceptorDecision
+from kvstore.cluster.protocol.messages.replication import Accept
+from kvstore.cluster.write_path.batch import PendingWrite, RunningWrites
+from kvstore.storage.record import Record, ReplicaState
+
+RecordChanges = Sequence[tuple[bytes, Record | None, Record | None]]
+"""Changes to a replica's keys, as (key, old record, new record)."""
+AcceptedWrites = Sequence[tuple[bytes, Record | None, Record]]
+
+
+@dataclass(slots=True)
+class WriteHooks:
+    """The hooks of one node, in the order in which a write passes them."""
+
+    # -- on the coordinator ------------------------------------------------------------------------------------------
+
+    delay: Callable[[Sequence[bytes], float, Callable[[Sequence[int]], None]], None] | None = None
+    """Gets the keys of new writes and their timeout, and calls back with the indexes of those that may begin, until all
+    have begun. Snapshot listings attach here while they hold a key range (coordination/write_gate.py).
+    """
+    on_finished: Callable[[RunningWrites], None] | None = None
+    """Is called when writes that began together have all finished. It is attached together with `delay`."""
+
+    # -- on the primary ----------------------------------------------------------------------------------------------
+
+    may_propose: Callable[[PendingWrite], bool] | None = None
+    """Returns False to take a write away from the primary, and must then resume the write or release its key. It is
+    attached while the primary role moves between nodes (coordination/writing/primary_handoff.py).
+    """
+
+    # -- on each replica ---------------------------------------------------------------------------------------------
+
+    decide_accept: Callable[[ReplicaState, Accept], AcceptorDecision] | None = None
+    """Takes the place of the acceptor while tombstones are being collected (replica/barriers.py)."""
+    on_change: list[Callable[[RecordChanges], None]] = field(default_factory=list)
+    """Are called before changes reach the disk. Open snapshots save the old records here."""
+    on_accepted: Callable[[AcceptedWrites, int], None] | None = None
+    """Gets the accepted writes, except those that recovery restores, and the number of the commit that stores them.
+    The change log is always attached, because a watch may resume from an earlier write (watching/change_log.py).
+    """
+    on_weak_overwritten: Callable[[bytes, int, Record], None] | None = None
+    """Gets the key and version of a replaced weak write, and the new record (coordination/superseded_writes.py)."""
