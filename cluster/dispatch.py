@@ -103,7 +103,7 @@ class RequestDispatcher:
             (Heartbeat, _inline(node.heartbeats.handle)),
             (Relay, relays.handle),
             (LockPeerRequest, self._handle_lock_request),
-            (IsTxnRunning, _inline(node.transactions.handle)),
+            (IsTxnRunning, _inline(node.transactions.abandoned.handle)),
             (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.handle, "serve a peer's watch request")),
             (RaisePromise | Inventory, _inline(node.state_loss.source.handle)),
             (RaiseBarrier | ConfirmBarrier | Purge, _inline(node.gc_participant.handle)),

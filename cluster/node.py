@@ -86,7 +86,7 @@ class ClusterNode(NodeComponents):
         self._tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
         self._tasks.spawn(self.transport.run(), "find routes around broken links")
         self._tasks.spawn(self.rebalancer.run(), "run membership changes")
-        self._tasks.spawn(self.transactions.run(), "finish abandoned transactions")
+        self._tasks.spawn(self.transactions.abandoned.run(), "finish abandoned transactions")
         self._tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
         self._tasks.spawn(self.policies.run(), "refresh the policies")
         self._tasks.spawn(self.history.run(), "remove old history entries")

@@ -135,7 +135,7 @@ class AdmissionController:
         self._sampled_s = -inf
         self._next_adjustment_s = -inf
         self._needed_s = -inf
-        self._history: deque[tuple[float, int]] = deque()
+        self._in_flight_samples: deque[tuple[float, int]] = deque()
         self._delays: deque[float] = deque(maxlen=STANDING_QUEUE_WINDOWS)
         self._estimator = LatencyEstimator()
 
@@ -161,7 +161,7 @@ class AdmissionController:
         queue.
         """
         self.begin(count)
-        self._history.append((now_s, self.in_flight))
+        self._in_flight_samples.append((now_s, self.in_flight))
 
     def end(self, took_s: float, is_done: bool, is_late: bool = False, count: int = 1) -> None:
         """Record that a request has finished.
@@ -221,9 +221,9 @@ class AdmissionController:
         late, late_total_s = self._take_timeouts(now_s)
         count = count + late
         total_s = total_s + late_total_s
-        self._history.append((now_s, self.in_flight))
-        while now_s - self._history[0][0] > STALE_S:
-            self._history.popleft()
+        self._in_flight_samples.append((now_s, self.in_flight))
+        while now_s - self._in_flight_samples[0][0] > STALE_S:
+            self._in_flight_samples.popleft()
         if not count:
             last_s = self._delays[-1] if self._delays else 0.0
             if now_s - self._sampled_s > max(STALE_S, STALE_WAIT_FACTOR * last_s):
@@ -262,10 +262,10 @@ class AdmissionController:
         return late, total_s
 
     def _in_flight_at(self, moment_s: float) -> int:
-        for at_s, in_flight in reversed(self._history):
+        for at_s, in_flight in reversed(self._in_flight_samples):
             if at_s <= moment_s:
                 return in_flight
-        return self._history[0][1]
+        return self._in_flight_samples[0][1]
 
     def _adjust(self, now_s: float) -> None:
         standing_s = min(self._delays) if len(self._delays) == STANDING_QUEUE_WINDOWS else 0.0

@@ -53,20 +53,6 @@ def digest_of_record(key: bytes, record: Record | None) -> int:
     return int.from_bytes(hashing.digest(), "big")
 
 
-def digests_of(keys: Iterable[bytes], ballots: Iterable[int]) -> tuple[int, ...]:
-    """Return digest() for many records without fencing tokens. The ballot NONE stands for no record, and gives 0."""
-    digests = []
-    new_hashing = _empty.copy
-    for key, ballot in zip(keys, ballots, strict=True):
-        if ballot:
-            hashing = new_hashing()
-            hashing.update(ballot.to_bytes(8) + key)
-            digests.append(hashing.digest())
-        else:
-            digests.append(bytes(DIGEST_BYTES))
-    return struct.unpack(f">{len(digests)}Q", b"".join(digests))
-
-
 def digest(key: bytes, ballot: int, fences: int = 0) -> int:
     """Return the 64-bit digest of a key, its ballot and the digest of its fencing tokens (0 if it has none)."""
     entry = ballot.to_bytes(8, "big") + key

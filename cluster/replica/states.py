@@ -11,7 +11,8 @@ from functools import partial
 from itertools import repeat
 
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
-from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record, digests_of
+from kvstore.cluster.replica import hash_trees
+from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.write_path.hooks import WriteHooks
@@ -159,7 +160,7 @@ class KeyStates:
 
         `ballots` has the ballot of each key's record, or NONE if there is no record. The caller must update the cache.
         """
-        digests = digests_of(ballots, ballots.values())
+        digests = [hash_trees.digest(key, ballot) if ballot else 0 for key, ballot in ballots.items()]
         return self.commits.drop_all(ballots, self.trees.replace_digests(zip(hashes_of(ballots), digests, repeat(0))))
 
     def exclude_from_purge(self, key: bytes) -> None:

@@ -117,7 +117,7 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
         patch("kvstore.cluster.rebalancing.throttle.STEP_ROWS", 2),
         patch("kvstore.cluster.rebalancing.stream.LISTED_PER_STEP", 1),
         patch("kvstore.cluster.coordination.writing.primary.BULK_WRITES_MIN", 2),
-        patch("kvstore.cluster.transactions.service.SWEEP_EVERY_S", options.sweep_every_s),
+        patch("kvstore.cluster.transactions.abandoned.SWEEP_EVERY_S", options.sweep_every_s),
         patch.object(priority_lock, "IN_ORDER_KEYS_MAX", options.in_order_keys_max),
     ]
     if options.aggressive_gc:

@@ -108,21 +108,15 @@ class IntentWaitQueues:
     """A primary's queues of writes that wait for transactions to unlock keys, with one queue per key."""
 
     check_intent: Callable[[IntentWaitQueue, TxnAttempt], None]
-    """The callback that checks on a transaction which has kept a key locked for a long time."""
+    """Checks on a transaction that has kept a key locked for a long time, unlocks the key if the transaction was
+    abandoned, and then calls the queue's `on_checked`. It is set later, because its provider needs the primary.
+    """
 
     def __init__(self, context: ProtocolContext, requeue: Callable[[bytes, list[PendingWrite]], None]) -> None:
         """Create the queues. `requeue(key, writes)` must put woken writes at the front of the key's write queue."""
         self.context = context
         self._requeue = requeue
         self.by_key: dict[bytes, IntentWaitQueue] = {}
-
-    def subscribe_slow_intents(self, check_intent: Callable[[IntentWaitQueue, TxnAttempt], None]) -> None:
-        """Register the callback that checks on a transaction which has kept a key locked for a long time.
-
-        The callback must unlock the key if the transaction was abandoned, and then call the queue's `on_checked`. It is
-        not a constructor argument, because the transaction service that provides it depends on the primary.
-        """
-        self.check_intent = check_intent
 
     def on_committed(self, key: bytes, change: object, record: Record | None, *, is_new: bool) -> None:
         """Note whether a key's newly committed `record` is locked by a transaction, and wake waiting writes if it is

@@ -224,7 +224,7 @@ class ClusterMetrics:
         counter(
             "kvstore_transactions_resolved",
             "The number of transaction intents that this node resolved because their coordinator was down or slow.",
-            lambda: cluster.transactions.resolved,
+            lambda: cluster.transactions.abandoned.resolved,
         )
         counter(
             "kvstore_held_writes",

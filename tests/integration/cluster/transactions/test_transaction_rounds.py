@@ -165,6 +165,6 @@ async def test_transaction_with_a_slow_coordinator_is_aborted_only_when_a_reques
     hold_back(cluster, CommitOrAbort)
     writing = asyncio.ensure_future(write_new(cluster, keys))
     await asyncio.sleep(2.0)  # The clock is virtual.
-    assert cluster.nodes[1].transactions.resolved == 0
+    assert cluster.nodes[1].transactions.abandoned.resolved == 0
     assert (await cluster.get(1, remote_key, timeout_s=2.0)).record.value == b"old"
     writing.cancel()

@@ -1,0 +1,150 @@
+"""Unlocks the keys of transactions whose coordinator has failed or is too slow."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Container
+from math import inf
+
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueue
+from kvstore.cluster.link.transport import send_request
+from kvstore.cluster.model.changes import READ_BACK
+from kvstore.cluster.model.intents import (
+    TXN_RECORD_PREFIX,
+    AllowExpiry,
+    TxnAttempt,
+    txn_record_of,
+)
+from kvstore.cluster.protocol.messages.replication import (
+    Change,
+    ChangeOutcome,
+    IsTxnRunning,
+    ReadBackResult,
+    Respond,
+    Scan,
+    ScanReply,
+    TxnRunningReply,
+)
+from kvstore.cluster.protocol.versions import (
+    TRANSACTION_PROTOCOL,
+)
+from kvstore.cluster.runtime.byte_pool import BytePool
+from kvstore.cluster.transactions import transaction
+from kvstore.cluster.transactions.steps import RESOLVE_TIMEOUT_S, StepRunner
+from kvstore.storage.record import is_intent
+
+COORDINATOR_TIMEOUT_S = 0.5
+"""A transaction that blocks a request is aborted unless its coordinator confirms within this time that it is running.
+"""
+HELD_S_MAX = 5.0
+"""A transaction is aborted once it has kept other requests waiting for a key for this long."""
+SMALL_INTENT_BYTES = 16 << 10
+"""An abandoned intent of at most this size is resolved at once, without waiting behind large ones."""
+SWEEP_EVERY_S = 600.0
+"""How often a node scans its transaction records for committed transactions that were never finished."""
+SWEEP_ROWS = 500
+"""The number of transaction records that the scan for unfinished transactions reads in one page."""
+
+
+class AbandonedTransactions:
+    """Checks on the transactions that keep keys of this node locked, and answers such checks from other nodes."""
+
+    def __init__(
+        self, services: NodeServices, runner: Callable[[float, int], StepRunner], running: Container[int]
+    ) -> None:
+        """`runner` takes a deadline and a creation time. `running` has the attempts that this node coordinates."""
+        self._services = services
+        self._context = services.context
+        self._now_s = services.context.clock.monotonic_s
+        self._runner = runner
+        self._running = running
+        self._resolving = BytePool(transaction.GROUP_BYTES_MAX)
+        """Limits the large intents that this node resolves at once for other coordinators."""
+        self.resolved = 0
+        """The number of keys that this node has unlocked for transactions that their coordinators did not finish."""
+
+    def handle(self, request: IsTxnRunning, respond: Respond, token: int) -> None:
+        """Tell the primary of a locked key whether this node is still running the attempt that locked the key."""
+        respond(token, TxnRunningReply(request.number in self._running))
+
+    def check_intent(self, queue: IntentWaitQueue, attempt: TxnAttempt) -> None:
+        """Check on a transaction that has kept a key locked for a while, and unlock the key if necessary.
+
+        The key stays locked only if the coordinator is still running the transaction, and other requests have waited
+        for less than HELD_S_MAX.
+        """
+
+        async def check() -> None:
+            is_overdue = bool(queue.waiting) and self._now_s() - queue.held_since_s > HELD_S_MAX
+            if (not is_overdue and await self._is_running(attempt, queue)) or queue.holder != attempt:
+                queue.on_checked(attempt, is_over=False)
+                return
+            # Other transactions of that coordinator would most likely abandon the key too, so reject their intents.
+            queue.reject_intents(lambda lock: lock.attempt.node_id == attempt.node_id)
+            memory = await self._resolving.reserve(queue.held_bytes) if queue.held_bytes > SMALL_INTENT_BYTES else None
+            try:
+                runner = self._runner(self._now_s() + RESOLVE_TIMEOUT_S, attempt.began_ms)
+                is_resolved = await transaction.resolve(attempt, queue.key, runner.propose)
+            finally:
+                if memory is not None:
+                    memory.release()
+            self.resolved += is_resolved
+            # If the queue is empty, stop tracking the intent. The next request for the key will find it again.
+            queue.on_checked(attempt, is_over=is_resolved or not queue.waiting)
+
+        self._services.tasks.spawn(check(), "check a slow intent")
+
+    async def _is_running(self, attempt: TxnAttempt, queue: IntentWaitQueue) -> bool:
+        """Return True if a transaction's coordinator confirms in time that it is still running the given attempt.
+
+        A connected coordinator may be late while no request waits for the key, because the transaction's own large
+        values can delay its reply.
+        """
+        transport = self._context.transport
+        node_id = attempt.node_id
+        peer_health = self._context.peer_health
+        if peer_health.protocols.get(node_id, 0) < TRANSACTION_PROTOCOL:
+            return False
+        if not transport.is_alive(node_id):  # A coordinator that cannot be asked may still send heartbeats.
+            is_heard = self._now_s() - peer_health.last_heartbeat_s.get(node_id, -inf) < COORDINATOR_TIMEOUT_S
+            return is_heard and not queue.waiting and self._now_s() - queue.held_since_s < HELD_S_MAX
+        timeout_s = COORDINATOR_TIMEOUT_S + 4 * peer_health.distances.round_trip_s(node_id)  # TCP may resend a packet.
+        reply = await send_request(transport, node_id, IsTxnRunning(attempt.number), timeout_s)
+        return reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not queue.waiting
+
+    async def run(self) -> None:
+        """Periodically finish transactions whose coordinator failed after the commit. Runs until it is cancelled.
+
+        A request that finds a locked key unlocks it. This loop covers the keys that no request touches, which would
+        otherwise stay locked.
+        """
+        while True:
+            await asyncio.sleep(SWEEP_EVERY_S)
+            after = None
+            while isinstance(
+                page := await self._services.replica.scan(Scan(TXN_RECORD_PREFIX, after, SWEEP_ROWS, False)), ScanReply
+            ):
+                for entry in page.entries:
+                    after = entry.key
+                    if not entry.tombstone and not entry.record.expires_at_ms:
+                        await self._finish_abandoned(entry.key)
+                if page.complete:
+                    break
+
+    async def _finish_abandoned(self, record_key: bytes) -> None:
+        """Unlock the remaining keys of a committed transaction, and then let its stored outcome expire."""
+
+        async def propose(key: bytes, change: Change) -> ChangeOutcome:
+            return (await self._runner(self._now_s() + HELD_S_MAX, 0).propose([(key, change)]))[0]
+
+        found = await propose(record_key, READ_BACK)
+        txn_outcome = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
+        if txn_outcome is None or self._services.older_members(TRANSACTION_PROTOCOL):
+            return
+        is_unlocked = True
+        for key in txn_outcome.versions:  # One key at a time, because the values may be large.
+            found = await propose(key, READ_BACK)  # This waits until any intent on the key is resolved.
+            is_unlocked &= isinstance(found, ReadBackResult) and not is_intent(found.record)
+        if is_unlocked:
+            await propose(record_key, AllowExpiry(txn_outcome.number))
