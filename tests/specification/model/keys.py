@@ -181,12 +181,18 @@ class Keys(Timeline):
                 if not FAILED_CONDITIONS.issuperset(refused.args):
                     raise
                 self.remembered[name] = self.now, operations, refused
-        _, first, outcome = self.remembered[name]
+        time, first, outcome = self.remembered[name]
         if operations != first:
             raise Refused("BadRequest")
         if isinstance(outcome, Refused):
             raise Refused(*outcome.args)
-        return outcome
+        return [self._aged(result, self.now - time) for result in outcome]
+
+    def _aged(self, result: Any, age: float) -> Any:
+        """A replayed value has the same expiry time, so less of its TTL is left."""
+        if isinstance(result, dict) and result.get("expires_in"):
+            return result | {"expires_in": max(result["expires_in"] - age, 0.0)}
+        return result
 
     def remembered_calls(self) -> dict[str, list[Operation]]:
         """Return the operations of each idempotency key that the caller has used in the last ten minutes."""
