@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 
 from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.link.transport import broadcast, send_request
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, PeerRequest, PeerResult
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
@@ -65,6 +67,30 @@ class NodeServices:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.context.ballots.when_durable(partial(set_result_once, done, None))
         await done
+
+    def can_serve(self, node_id: int, protocol: int) -> bool:
+        """Return True if the node seems alive and has reported at least this protocol version."""
+        context = self.context
+        return context.peer_health.protocols.get(node_id, 0) >= protocol and context.transport.is_alive(node_id)
+
+    async def send(self, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
+        """Send a request to a node, and return its reply, or NoReply after the timeout."""
+        return await send_request(self.context.transport, node_id, request, timeout_s)
+
+    async def broadcast(self, node_ids: Iterable[int], request: PeerRequest, timeout_s: float) -> dict[int, PeerResult]:
+        """Send the same request to several nodes, and return each node's reply, or NoReply after the timeout."""
+        return await broadcast(self.context.transport, dict.fromkeys(node_ids, request), timeout_s)
+
+    def notify(self, node_ids: Iterable[int], request: PeerRequest) -> None:
+        """Send a request to several nodes, and ignore their replies."""
+        for node_id in node_ids:
+            self.context.transport.send(node_id, request, lambda *_: None)
+
+    async def propose(self, key: bytes, change: Change, deadline_s: float) -> ChangeOutcome:
+        """Have the key's primary propose a change to a majority. Cancelling the caller does not stop the change."""
+        outcome: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
+        self.context.submit(key, change, self.topology().majority, deadline_s, partial(set_result_once, outcome))
+        return await outcome
 
     def remoteness(self, node_id: int) -> tuple[int, bool]:
         """Return a sort key that puts near nodes first, and among those, the nodes of this node's zone."""

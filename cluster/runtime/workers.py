@@ -1,12 +1,17 @@
-"""Runs an async function over many items with limited concurrency."""
+"""Works through many items in batches, or with limited concurrency."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 Item = TypeVar("Item")
+
+
+def batched(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
+    """Split the items into consecutive slices of at most `size`, like itertools.batched() in Python 3.12."""
+    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 async def for_each_concurrently(

@@ -60,6 +60,7 @@ values even if the listing returns only keys.
 """
 
 ReadFunction = Callable[[ReadRequest], Awaitable[ReadOutcome]]
+ListFunction = Callable[[ListRequest], Awaitable[ListOutcome]]
 Failure = TimedOut | ReplicasUnavailable | NodeOverloaded
 
 
