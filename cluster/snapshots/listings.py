@@ -12,7 +12,7 @@ docs/design/protocol.md#snapshot-listings.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -35,7 +35,7 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     TimedOut,
 )
-from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
+from kvstore.cluster.protocol.messages.replication import PeerResult
 from kvstore.cluster.protocol.messages.snapshots import (
     DropMark,
     HoldReply,
@@ -123,11 +123,9 @@ class SnapshotListings:
             return failure
         take: Callable[[_Listing], Awaitable[ListingSnapshot | _Failure | None]] = self._mark_and_seal
         while self._now_s() < listing.deadline_s:
-            taken = await take(listing)
-            if isinstance(taken, ListingSnapshot):
-                outcome = await self._read_checked(listing, taken, read_page)
-            else:
-                outcome = taken
+            outcome: ListingSnapshot | ListOutcome | None = await take(listing)
+            if isinstance(outcome, ListingSnapshot):
+                outcome = await self._read_checked(listing, outcome, read_page)
             if outcome is not None:
                 return outcome
             take = self._take_under_hold
@@ -145,7 +143,7 @@ class SnapshotListings:
 
     def drop(self, snapshot: ListingSnapshot) -> None:
         """Tell all members to free a snapshot. A member that misses the request frees it after an idle timeout."""
-        self._notify(self._capable_members(), DropMark(snapshot.name))
+        self._services.notify(self._capable_members(), DropMark(snapshot.name))
 
     # -- taking a snapshot -------------------------------------------------------------------------------------------
 
@@ -172,14 +170,14 @@ class SnapshotListings:
         )
         marked = _acknowledged(replies)
         if (votes := votes_below_quorum(topology, marked, needed)) is not None:
-            self._notify(asked, DropMark(name))
+            self._services.notify(asked, DropMark(name))
             if MarkRefused(MarkRefusal.TOO_MANY) in replies.values():
                 return NodeOverloaded(1.0)
             return TimedOut(needed, votes, topology.names(marked)) if self._now_s() >= listing.deadline_s else None
         # Another listing may have skipped the values that had expired by the time to which the clock has caught up.
         expiry_ms = max(listing.expiry_ms, context.ballots.floor_ms)
-        self._notify((node_id for node_id in asked if node_id not in marked), DropMark(name))
-        self._notify(marked, SealRange(name, expiry_ms))
+        self._services.notify((node_id for node_id in asked if node_id not in marked), DropMark(name))
+        self._services.notify(marked, SealRange(name, expiry_ms))
         return ListingSnapshot(name, topology.epoch, marked, expiry_ms, listing.skips_expired)
 
     async def _take_under_hold(self, listing: _Listing) -> ListingSnapshot | _Failure | None:
@@ -222,15 +220,14 @@ class SnapshotListings:
         began_s = self._now_s()  # A member may first have to finish its current period and the gap.
         end_s = min(began_s + (2 + GAP_SHARE - DRAIN_SHARE) * length_s, listing.deadline_s)
         awaited = {node for node in members if node == self._services.node_id or not transport.is_quiet(node)}
+        requests = dict.fromkeys(members, hold)
         try:
-            replies = await broadcast(
-                transport, dict.fromkeys(members, hold), end_s - self._now_s(), is_enough=awaited.issubset
-            )
+            replies = await broadcast(transport, requests, end_s - self._now_s(), is_enough=awaited.issubset)
             if self._now_s() - began_s > length_s / 2:  # Otherwise the hold has joined a period that was nearly over.
                 listing.outlasted_holds += HoldReply(is_drained=False) in replies.values()
             yield end_s
         finally:
-            self._notify(members, ReleaseWrites(hold.hold))
+            self._services.notify(members, ReleaseWrites(hold.hold))
 
     def _hold_length_s(self, listing: _Listing) -> float:
         round_trip_s = self._context.peer_health.distances.longest_s(self._capable_members())
@@ -270,20 +267,18 @@ class SnapshotListings:
         if snapshot.is_too_large:
             raise ListingTooLarge
         failure = await self._lister.settle(undecided or {}, listing.request, listing.deadline_s)
-        return (
-            None if isinstance(failure, NodeOverloaded) else failure
-        )  # The next hold empties the queue of a busy key.
+        # The next hold empties the queue of a busy key.
+        return None if isinstance(failure, NodeOverloaded) else failure
 
     async def _find_undecided(self, listing: _Listing, snapshot: ListingSnapshot) -> dict[bytes, int] | None:
         """Return the keys that need a strong read, with their sizes, or None if the attempt fails otherwise."""
         stop_s = self._now_s() + CHECK_SHARE * (listing.deadline_s - self._now_s())
+        needed = listing.request.needed
         undecided: dict[bytes, int] = {}
         remaining = list(listing.ranges[::-1])
         while remaining and len(undecided) < UNDECIDED_KEYS_MAX and self._now_s() < stop_s:
             keys = remaining.pop()
-            block = await self._lister.snapshot_block(
-                snapshot, RangeQuery(keys), listing.request.needed, listing.deadline_s
-            )
+            block = await self._lister.snapshot_block(snapshot, RangeQuery(keys), needed, listing.deadline_s)
             if not isinstance(block, MergedBlock):
                 return undecided or None
             undecided |= block.undecided
@@ -304,18 +299,14 @@ class SnapshotListings:
         topology = self._topology()
         alive = set(filter(self._context.transport.is_alive, topology.by_node_id))
         await poll_until(lambda: protocols.keys() >= alive, min(PROTOCOL_WAIT_S, timeout_s))
-        known = {node_id: protocols[node_id] for node_id in topology.by_node_id if node_id in protocols}
-        if older := [node_id for node_id, protocol in known.items() if protocol < LISTING_SNAPSHOT_PROTOCOL]:
+        known = protocols.keys() & topology.by_node_id
+        if older := [node_id for node_id in known if protocols[node_id] < LISTING_SNAPSHOT_PROTOCOL]:
             raise OlderMembers(", ".join(topology.names(older)))
 
     def _capable_members(self) -> list[int]:
         context = self._context
         alive = filter(context.transport.is_alive, self._topology().by_node_id)
         return [node for node in alive if context.peer_health.supports_protocol(node, LISTING_SNAPSHOT_PROTOCOL)]
-
-    def _notify(self, node_ids: Iterable[int], request: PeerRequest) -> None:
-        for node_id in node_ids:
-            self._context.transport.send(node_id, request, lambda *_: None)
 
 
 def _acknowledged(replies: Mapping[int, PeerResult]) -> list[int]:

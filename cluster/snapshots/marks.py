@@ -7,10 +7,8 @@ snapshot and has no vote in the listing. Nothing pauses, and nothing is written 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
@@ -27,7 +25,8 @@ from kvstore.cluster.protocol.messages.snapshots import (
     SealRange,
     SnapshotAck,
 )
-from kvstore.cluster.snapshots.preimages import generation_of
+from kvstore.cluster.runtime.workers import batched
+from kvstore.cluster.snapshots.saved_records import Changes, OpenSnapshots, SavedRecords
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
@@ -39,8 +38,6 @@ IDLE_S_MAX = 20.0
 """A replica drops the snapshot of a listing that has not been read for this long."""
 SAVED_BYTES_MAX = 64 << 20
 """The memory limit for the preimages of one listing. All listings together may use twice as much."""
-KEY_OVERHEAD_BYTES = 250
-"""The memory that a preimage takes besides its key and value."""
 PURGED_KEYS_AT_ONCE = 32
 """How many rows are loaded at once before a purge deletes them. An expired value may be large."""
 DROPPED_NAMES_MAX = 4_096
@@ -48,42 +45,31 @@ DROPPED_NAMES_MAX = 4_096
 _GONE = MarkRefused(MarkRefusal.GONE)
 
 
-@dataclass(slots=True)
-class _Mark:
-    ranges: Sequence[KeyRange]
-    keys: KeySet
-    generation: object
-    watermarks: Mapping[int, int]
-    """The GC watermarks at the mark. A later one may cover a delete that no majority had at the listing's moment."""
-    ticket: int
-    """The group commit that stores the last write before the mark."""
-    used_s: float
-    commit_sequence: int | None = None
-    expiry_ms: int | None = None
-    """The time by which the listing judges TTLs, or None until the seal."""
-    preimages: dict[bytes, Record | None] = field(default_factory=dict)
-    saved_bytes: int = 0
-    refusal: MarkRefused | None = None
-    """The reply to all further requests, once the preimages have been freed."""
+class _Mark(SavedRecords):
+    def __init__(self, services: NodeServices, ranges: Sequence[KeyRange]) -> None:
+        super().__init__(services)
+        self.ranges = ranges
+        self.keys = KeySet(ranges)
+        self.watermarks = dict(services.watermarks.gc_watermarks)
+        """The GC watermarks at the mark. A later one may cover a delete that no majority had at the listing's moment.
+        """
+        self.ticket = services.commits.ticket
+        """The group commit that stores the last write before the mark."""
+        self.expiry_ms: int | None = None
+        """The time by which the listing judges TTLs, or None until the seal."""
+        self.refusal = _GONE
+        """The reply to all requests once the mark is no longer valid."""
 
 
-class RangeMarks:
+class RangeMarks(OpenSnapshots[_Mark]):
     """Holds the marked key ranges of one replica, and handles the requests that mark, seal, read and drop them."""
 
     def __init__(self, services: NodeServices) -> None:
-        self._services = services
-        self._now_s = services.context.clock.monotonic_s
-        self._states = services.replica.states
-        self._marks: dict[str, _Mark] = {}
+        super().__init__(services, IDLE_S_MAX)
         self._marked: KeySet | None = None
         """The union of all marked ranges, or None if it must be computed again."""
         self._dropped: dict[str, None] = {}
-        self._sweeper: asyncio.Task[None] | None = None
-        self.saved_bytes = 0
-        self._states.before_purge = self._save_before_purge
-
-    def __len__(self) -> int:
-        return len(self._marks)
+        services.replica.states.before_purge = self._save_before_purge
 
     def handle(self, request: MarkRequest, respond: Respond, token: int) -> None:
         """Handle a request from a peer or from this node, and send the reply with `respond(token, reply)`."""
@@ -96,7 +82,7 @@ class RangeMarks:
             if refusal := self._seal(name, request.query.live_after_ms):
                 respond(token, refusal)
             else:
-                work = self._serve(self._marks[name], request.query, respond, token)
+                work = self._serve(self._snapshots[name], request.query, respond, token)
                 self._services.tasks.spawn(work, "read a snapshot listing")
         else:
             self._drop(name)
@@ -106,24 +92,18 @@ class RangeMarks:
         services = self._services
         if reason := services.health.read_rejection():
             return Unhealthy(reason)
-        is_duplicate = request.snapshot in self._marks or request.snapshot in self._dropped
+        is_duplicate = request.snapshot in self._snapshots or request.snapshot in self._dropped
         if is_duplicate or request.epoch != services.topology().epoch:
             return _GONE
-        if len(self._marks) >= MARKS_MAX:
+        if len(self._snapshots) >= MARKS_MAX:
             return MarkRefused(MarkRefusal.TOO_MANY)
-        if not self._marks:
-            self._states.hooks.on_change.append(self._on_changes)
-        watermarks = dict(services.watermarks.gc_watermarks)
-        keys = KeySet(request.ranges)
-        mark = _Mark(request.ranges, keys, generation_of(services), watermarks, services.commits.ticket, self._now_s())
-        self._marks[request.snapshot] = mark
+        self._add(request.snapshot, _Mark(services, request.ranges))
         self._marked = None
-        self._sweeper = services.tasks.keep_running(self._sweeper, self._drop_idle, "drop idle snapshot listings")
         return SnapshotAck()
 
     def _seal(self, name: str, expiry_ms: int) -> MarkRefused | None:
         """Seal a mark unless it is sealed already. Return the refusal if this replica cannot serve the listing."""
-        if (mark := self._marks.get(name)) is None:
+        if (mark := self._snapshots.get(name)) is None:
             return _GONE
         if mark.expiry_ms is None:
             mark.expiry_ms = expiry_ms
@@ -131,58 +111,58 @@ class RangeMarks:
         return self._refusal(mark) if mark.expiry_ms == expiry_ms else _GONE
 
     def _refusal(self, mark: _Mark) -> MarkRefused | None:
-        if mark.generation != generation_of(self._services) or self._services.health.read_rejection():
-            self._free(mark, _GONE)
-        return mark.refusal
+        if not mark.is_valid or self._services.health.read_rejection():
+            mark.close()
+            return mark.refusal
+        return None
 
     # -- saving preimages --------------------------------------------------------------------------------------------
 
-    def _on_changes(self, changes: Iterable[tuple[bytes, Record | None, object]]) -> None:
+    def _on_changes(self, changes: Changes) -> None:
         marked = self._marked_keys()
         if not (preimages := [(key, before) for key, before, _ in changes if key in marked]):
             return
-        for mark in self._marks.values():
+        for mark in self._snapshots.values():
             if mark.expiry_ms is not None:
                 self._save(mark, preimages)
             elif any(key in mark.keys for key, _ in preimages):
-                self._free(mark, _GONE)
+                mark.close()
+        self._limit_total_size()
 
     async def _save_before_purge(self, ballots: Mapping[bytes, int]) -> None:
         """Save the rows that a purge is about to delete, except those that were already purgeable at the mark."""
         partition_of = self._services.trees.partition_of
         marked = self._marked_keys()
-        keys = [key for key in ballots if key in marked]
-        for start in range(0, len(keys), PURGED_KEYS_AT_ONCE):
-            chunk = {key: partition_of(key) for key in keys[start : start + PURGED_KEYS_AT_ONCE]}
+        for keys in batched([key for key in ballots if key in marked], PURGED_KEYS_AT_ONCE):
+            chunk = {key: partition_of(key) for key in keys}
             states: Mapping[bytes, ReplicaState | CorruptState] = {}
             with suppress(StorageError):
                 states = await self._services.engine.load(list(chunk))
             records = {key: state.record for key, state in states.items() if isinstance(state, ReplicaState)}
-            for mark in self._marks.values():
+            for mark in self._snapshots.values():
                 needed = [key for key, at in chunk.items() if ballots[key] > mark.watermarks.get(at, NONE)]
                 if any(key in mark.keys and key not in records for key in needed):
-                    self._free(mark, _GONE)
+                    mark.close()
                 self._save(mark, ((key, records.get(key)) for key in needed))
+            self._limit_total_size()
 
     def _marked_keys(self) -> KeySet:
         if self._marked is None:
-            self._marked = KeySet(keys for mark in self._marks.values() for keys in mark.ranges)
+            self._marked = KeySet(keys for mark in self._snapshots.values() for keys in mark.ranges)
         return self._marked
 
     def _save(self, mark: _Mark, preimages: Iterable[tuple[bytes, Record | None]]) -> None:
-        if mark.refusal is not None:
-            return
-        size = 0
         for key, before in preimages:
-            if key not in mark.preimages and key in mark.keys:
-                mark.preimages[key] = before
-                size += KEY_OVERHEAD_BYTES + len(key) + (len(before.value or b"") if before is not None else 0)
-        mark.saved_bytes += size
-        self.saved_bytes += size
-        if mark.saved_bytes > SAVED_BYTES_MAX:
-            self._free(mark, MarkRefused(MarkRefusal.TOO_LARGE))
-        while self.saved_bytes > 2 * SAVED_BYTES_MAX:
-            self._free(max(self._marks.values(), key=lambda other: other.saved_bytes), _GONE)
+            if key in mark.keys:
+                mark.save(key, before)
+        if mark.size_bytes > SAVED_BYTES_MAX:
+            mark.refusal = MarkRefused(MarkRefusal.TOO_LARGE)
+            mark.close()
+
+    def _limit_total_size(self) -> None:
+        marks = self._snapshots.values()
+        while sum(mark.size_bytes for mark in marks) > 2 * SAVED_BYTES_MAX:
+            max(marks, key=lambda mark: mark.size_bytes).close()
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
@@ -195,49 +175,29 @@ class RangeMarks:
 
     async def _read(self, mark: _Mark, query: RangeQuery) -> PeerReply:
         """Read a block as it was at the mark. The ballots, which overlay() needs, are read only after changes."""
-        services = self._services
-        if mark.commit_sequence is None:
-            await services.commits.wait(mark.ticket)
-            mark.commit_sequence = services.engine.commit_sequence
+        replica = self._services.replica
+        commit_sequence = await mark.wait_until_stored(mark.ticket)
         watermarks = (min(ballot, mark.watermarks.get(at, NONE)) for at, ballot in enumerate(query.watermarks))
         query = replace(query, watermarks=tuple(watermarks))
-        has_ballots = query.wants_ballots or any(key in query.keys for key in mark.preimages)
+        has_ballots = query.wants_ballots or any(key in query.keys for key in mark.changed_keys)
         while True:
-            reply = await services.replica.read_range(
-                with_ballots(query) if has_ballots else query, mark.commit_sequence
-            )
+            reply = await replica.read_range(with_ballots(query) if has_ballots else query, commit_sequence)
             if (refusal := self._refusal(mark)) or not isinstance(reply, RangeReply):
                 return refusal or reply
             covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)
-            preimages = {key: record for key, record in mark.preimages.items() if key in covered}
+            preimages = {key: mark.preimage(key) for key in mark.changed_keys if key in covered}
             if has_ballots or not preimages:
                 _restore(reply.block, preimages, query)
                 return reply
             has_ballots = True
 
-    # -- dropping ----------------------------------------------------------------------------------------------------
-
-    async def _drop_idle(self) -> None:
-        while self._marks:
-            await asyncio.sleep(IDLE_S_MAX / 10)
-            for name in [name for name, mark in self._marks.items() if self._now_s() > mark.used_s + IDLE_S_MAX]:
-                self._drop(name)
-
-    def _free(self, mark: _Mark, refusal: MarkRefused) -> None:
-        self.saved_bytes -= mark.saved_bytes
-        mark.saved_bytes = 0
-        mark.preimages = {}
-        mark.refusal = mark.refusal or refusal
-
     def _drop(self, name: str) -> None:
         self._dropped[name] = None
         if len(self._dropped) > DROPPED_NAMES_MAX:
             del self._dropped[next(iter(self._dropped))]
-        if (mark := self._marks.pop(name, None)) is not None:
-            self._free(mark, _GONE)
+        if name in self._snapshots:
             self._marked = None
-            if not self._marks:
-                self._states.hooks.on_change.remove(self._on_changes)
+        super()._drop(name)
 
 
 def _restore(block: RangeBlock, preimages: dict[bytes, Record | None], query: RangeQuery) -> None:

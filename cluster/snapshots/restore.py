@@ -19,6 +19,7 @@ from itertools import chain
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from kvstore.cluster.coordination.reading.listing import ListFunction
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
@@ -29,7 +30,7 @@ from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.vote import vote_key
-from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest
+from kvstore.cluster.model.requests import ListOk, ListRequest
 from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptedMany, AcceptMany, PeerResult
@@ -71,7 +72,7 @@ class BackupRestorer:
         self,
         services: NodeServices,
         registers: ReplicatedRegisters,
-        page: Callable[[ListRequest], Awaitable[ListOutcome]],
+        page: ListFunction,
         status: RestoreStatus,
         send_heartbeats: Callable[[float], Awaitable[None]],
     ) -> None:
@@ -215,9 +216,8 @@ class BackupRestorer:
             return None if value else decision
 
         async def change(key: bytes) -> None:
-            await self._registers.of(key).change(
-                partial(restore_vote, votes[key]) if key in votes else free_lock, STEP_TIMEOUT_S
-            )
+            function = partial(restore_vote, votes[key]) if key in votes else free_lock
+            await self._registers.of(key).change(function, STEP_TIMEOUT_S)
 
         entries = [entry for entry in entries if entry.fences or entry.key.startswith(REGISTER_PREFIX)]
         votes = {entry.key: entry.value for entry in entries if entry.key.startswith(VOTE_PREFIX)}
@@ -232,15 +232,12 @@ class BackupRestorer:
         """
         await self._services.ballots_durable()
         context = self._context
+        transport = context.transport
         topology = self._services.topology()
-        accepts = [
-            Accept(entry.key, _restored_record(entry, ballot, fence), NONE)
-            for entry, ballot in zip(entries, ballots, strict=False)
-        ]
         quorums = topology.quorum_of_each([entry.key for entry in entries])
         accepts_by_quorum: dict[ReplicaQuorum, list[Accept]] = defaultdict(list)
-        for quorum, accept in zip(quorums, accepts, strict=True):
-            accepts_by_quorum[quorum].append(accept)
+        for entry, quorum, ballot in zip(entries, quorums, ballots[: len(entries)], strict=True):
+            accepts_by_quorum[quorum].append(Accept(entry.key, _restored_record(entry, ballot, fence), NONE))
         accepts_by_node: dict[int, list[Accept]] = defaultdict(list)
         for (node_ids, _), group in accepts_by_quorum.items():
             for node_id in node_ids:
@@ -262,13 +259,10 @@ class BackupRestorer:
             samples = [group[0].key for group in accepts_by_quorum.values()]
             return all(map(is_stored, chain(samples, *skipped.values())))
 
-        alive = filter(context.transport.is_alive, accepts_by_node)
-        requests = {
-            node_id: context.for_epoch(topology.epoch, AcceptMany(accepts_by_node[node_id])) for node_id in alive
-        }
-        if not is_enough(
-            await broadcast(context.transport, requests, STEP_TIMEOUT_S, is_enough=is_enough, stragglers_s=STRAGGLERS_S)
-        ):
+        alive = filter(transport.is_alive, accepts_by_node)
+        requests = {node: context.for_epoch(topology.epoch, AcceptMany(accepts_by_node[node])) for node in alive}
+        replies = await broadcast(transport, requests, STEP_TIMEOUT_S, is_enough=is_enough, stragglers_s=STRAGGLERS_S)
+        if not is_enough(replies):
             raise TooFewReplicas(
                 "too few replicas stored the data; `kvstore status` shows which nodes are down or have a full disk"
             )

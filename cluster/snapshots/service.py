@@ -79,8 +79,7 @@ class SnapshotService:
     def __init__(self, services: NodeServices) -> None:
         self._context = services.context
         self._topology = services.topology
-        self._own_id = services.node_id
-        self._engine = services.engine
+        self._services = services
 
     async def take(self) -> Snapshot:
         """Take a snapshot of the whole cluster. Raises SnapshotError if any partition lacks a majority."""
@@ -91,10 +90,10 @@ class SnapshotService:
         try:
             paused = await self._request_from_quorum(topology, participants, PauseCommits(name, topology.epoch))
             moment_ms = self._context.ballots.now_ms()
-            self._notify(participants - paused.keys(), DropSnapshot(name))
+            self._services.notify(participants - paused.keys(), DropSnapshot(name))
             resumed = await self._request_from_quorum(topology, paused, ResumeCommits(name))
         finally:
-            self._notify(participants - resumed.keys(), DropSnapshot(name))
+            self._services.notify(participants - resumed.keys(), DropSnapshot(name))
         return Snapshot(name, moment_ms, topology.cluster_id, max(ack.values for ack in resumed.values()))
 
     async def page(self, name: str, after: bytes, limit: int = PAGE_KEYS) -> SnapshotEntries:
@@ -105,9 +104,8 @@ class SnapshotService:
         topology = self._topology()
         if (page := await self._page_by_digest(topology, name, after, limit)) is not None:
             return page
-        pages: dict[int, ReadSnapshotReply] = await self._request_from_quorum(
-            topology, self._capable_members(), ReadSnapshot(name, topology.epoch, after, limit)
-        )
+        read = ReadSnapshot(name, topology.epoch, after, limit)
+        pages: dict[int, ReadSnapshotReply] = await self._request_from_quorum(topology, self._capable_members(), read)
         last = min((page.last for page in pages.values() if page.last is not None), default=None)
         keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
         entries = _choose_entries(keys, {node_id: page.records for node_id, page in pages.items()}, topology)
@@ -119,14 +117,14 @@ class SnapshotService:
         Return None if this node cannot tell, because it lacks some partitions or too few keys are left.
         """
         topology = self._topology()
-        if all(self._own_id in replica_ids for replica_ids in topology.replica_ids):
+        if all(self._services.node_id in replica_ids for replica_ids in topology.replica_ids):
             with suppress(StorageError):
-                return await self._engine.key_after(after, limit)
+                return await self._services.engine.key_after(after, limit)
         return None
 
     async def _page_by_digest(self, topology: Topology, name: str, after: bytes, limit: int) -> SnapshotEntries | None:
         """Return the page if all replicas that have the snapshot agree on it, and otherwise None."""
-        members = sorted(self._capable_members(), key=lambda node_id: node_id != self._own_id)
+        members = sorted(self._capable_members(), key=lambda node_id: node_id != self._services.node_id)
         if not all(self._context.peer_health.supports_protocol(node_id, RANGE_PROTOCOL) for node_id in members):
             return None
         keys = KeyRange(b"", END_OF_KEYS).after(after)
@@ -170,21 +168,12 @@ class SnapshotService:
 
     def drop(self, name: str, *, is_saved: bool) -> None:
         """Tell all members to discard a snapshot. A member that misses the request drops it after an idle timeout."""
-        self._notify(self._capable_members(), DropSnapshot(name, is_saved))
+        self._services.notify(self._capable_members(), DropSnapshot(name, is_saved))
 
     def _capable_members(self) -> set[int]:
         """Return the ids of the members that seem alive and run a release that supports snapshots."""
-        protocols = self._context.peer_health.protocols
-        is_alive = self._context.transport.is_alive
-        return {
-            node_id
-            for node_id in self._topology().by_node_id
-            if protocols.get(node_id, 0) >= SNAPSHOT_PROTOCOL and is_alive(node_id)
-        }
-
-    def _notify(self, node_ids: Iterable[int], request: DropSnapshot) -> None:
-        for node_id in node_ids:
-            self._context.transport.send(node_id, request, lambda *_: None)
+        members = self._topology().by_node_id
+        return {node_id for node_id in members if self._services.can_serve(node_id, SNAPSHOT_PROTOCOL)}
 
     async def _request_from_quorum(
         self, topology: Topology, node_ids: Collection[int], request: BackupRequest
@@ -200,21 +189,16 @@ class SnapshotService:
         def is_enough(replies: dict[int, PeerResult]) -> bool:
             return _has_all_majorities(topology, accepted(replies))
 
-        timeout_s, stragglers_s = (
-            (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S)
-            if isinstance(request, PauseCommits)
-            else (REPLY_TIMEOUT_S, STRAGGLERS_S)
-        )
+        transport = self._context.transport
+        is_pause = isinstance(request, PauseCommits)
+        timeout_s = PAUSE_S_MAX * 0.75 if is_pause else REPLY_TIMEOUT_S
+        stragglers_s = PAUSED_STRAGGLERS_S if is_pause else STRAGGLERS_S
         requests = dict.fromkeys(node_ids, request)
-        replies = await broadcast(
-            self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=stragglers_s
-        )
+        replies = await broadcast(transport, requests, timeout_s, is_enough=is_enough, stragglers_s=stragglers_s)
         if is_enough(replies):
             return accepted(replies)
         missing = sorted(topology.by_node_id.keys() - accepted(replies))
-        reasons = "; ".join(
-            f"{topology.by_node_id[node_id].name}: {self._failure_reason(node_id, replies)}" for node_id in missing
-        )
+        reasons = "; ".join(f"{topology.name_of(node)}: {self._failure_reason(node, replies)}" for node in missing)
         may_have_it = [node_id for node_id in topology.by_node_id if replies.get(node_id) != SNAPSHOT_GONE]
         raise TooFewReplicas(reasons) if _has_all_majorities(topology, may_have_it) else SnapshotGone(reasons)
 
@@ -247,10 +231,8 @@ def _choose_record(key: bytes, pages: Mapping[int, Mapping[bytes, Record]], topo
     shared = shared_ballot(ballots, topology.majority, topology.votes_of(key))
     records = list(filter(None, copies))
     chosen = newest([copy for copy in records if shared in (None, copy.ballot)])
-    chosen = (
-        newest([copy for copy in records if copy.weak and (not chosen or copy.version > chosen.value_version)])
-        or chosen
-    )
+    weak = [copy for copy in records if copy.weak]
+    chosen = newest([copy for copy in weak if not chosen or copy.version > chosen.value_version]) or chosen
     for copy in records:
         chosen = chosen and chosen.with_fences(copy.fences)
     return chosen

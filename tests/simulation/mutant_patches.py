@@ -279,7 +279,7 @@ _restore = marks._restore
 
 
 def save_without_seal(self: RangeMarks, changes: Sequence[tuple[bytes, Record | None, object]]) -> None:
-    for mark in self._marks.values():
+    for mark in self._snapshots.values():
         self._save(mark, [(key, before) for key, before, _ in changes])
 
 

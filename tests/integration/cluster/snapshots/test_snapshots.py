@@ -9,6 +9,7 @@ import pytest
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.snapshots import ResumeCommits
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
+from kvstore.cluster.snapshots import preimages
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.snapshots.preimages import IDLE_S_MAX, PAUSE_S_MAX
 from tests.support.in_process_cluster import ROUND_TRIP_S, Delivery, form_cluster, until
@@ -50,3 +51,17 @@ async def test_deleted_key_stays_in_a_snapshot_for_as_long_as_the_snapshot_is_re
         assert [(entry.key, entry.value) for entry in page.entries] == [(b"key", b"value")]
     snapshots.drop(name, is_saved=True)
     await until(lambda: all(node.gc_participant.purged for node in cluster.nodes), long_s)
+
+
+async def test_old_records_beyond_the_memory_limit_are_read_back_from_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preimages, "MEMORY_BYTES_MAX", 1_000)
+    cluster = await form_cluster()
+    snapshots = cluster.nodes[0].snapshots
+    before = [(b"key-%d" % number, b"%d" % number * 100) for number in range(10)]
+    for key, value in before:
+        await cluster.put(0, key, value, needed=3)
+    name = (await snapshots.take()).name
+    for key, _ in before:
+        await cluster.put(0, key, b"new", needed=3)
+        await cluster.put(0, key + b"-added", b"new", needed=3)
+        assert [(entry.key, entry.value) for entry in (await snapshots.page(name, b"")).entries] == before
