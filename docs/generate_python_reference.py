@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+import textwrap
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
@@ -20,7 +21,6 @@ from kvstore.api.operations import OPERATIONS
 
 PAGE = Path(__file__).parent / "reference" / "python.md"
 SIGNATURE_COLUMNS = 100
-"""A longer signature is printed with one parameter per line."""
 INTRODUCTION = """\
 # Python API reference
 
@@ -46,6 +46,7 @@ SECTIONS = {
 }
 """The names under each heading. The asynchronous counterpart of a class is included automatically."""
 PRIVATE_ALIASES = {
+    "BatchStep": "Get | Put | Delete | Incr | Append",
     "BatchResults": "list[Value | Written | KvstoreError | None]",
     "ANY_JSON": "Any",
     "Change_co": "Event",
@@ -79,6 +80,12 @@ COMMON_ARGUMENTS = (
     "timeout",
 )
 """The arguments that are described once, as `put()` or `get()` describes them, instead of under every method."""
+COMMON_ERRORS = ("VersionMismatch", "Fenced", "LockLost", "NotApplied", "OutcomeUnknown", "ReadFailed", "Unsupported")
+"""The errors that are described once, as `put()`, `get()` or `history()` describes them."""
+DEFERRAL = re.compile(r"[^.]*, as for `\w+\(\)`\.")
+"""Matches a description that only refers to another method, such as "The time limit, as for `put()`."."""
+REPEATED_CHARACTERS_MAX = 70
+"""A longer description of an argument is printed only once. A link would not be shorter than one of this length."""
 
 Member = griffe.Function | griffe.Attribute
 
@@ -89,14 +96,23 @@ def render_page() -> str:
     if missing := set(kvstore.__all__) - listed:
         raise ValueError(f"Add these names to SECTIONS: {', '.join(sorted(missing))}")
     contents = (f"- **{heading}:** {', '.join(map(_link, names))}" for heading, names in SECTIONS.items())
-    blocks = [INTRODUCTION.strip(), "\n".join(contents), "## Common arguments"]
-    blocks += ["These arguments have the same meaning in most methods.", _render_list(_common_arguments())]
+    blocks = [INTRODUCTION.strip(), "\n".join(contents), *_render_common_parts()]
     described: dict[str, str] = {}
     for heading, names in SECTIONS.items():
         blocks.append(f"## {heading}")
         for name in names:
             blocks += _render_name(name, described)
     return "\n\n".join(blocks) + "\n"
+
+
+def _render_common_parts() -> Iterator[str]:
+    yield "## Common arguments"
+    yield "If a method or an operation does not describe one of its arguments, that argument has this meaning:"
+    types = _types(_client_method("get")) | _types(_client_method("put"))
+    yield "\n".join(_render_item(name, types[name], text) for name, text in _common_arguments().items())
+    yield "## Common errors"
+    yield "If a method only names one of its errors, that error has this meaning:"
+    yield "\n".join(f"- `{name}`: {text}" for name, text in _common_errors())
 
 
 def _variants(name: str) -> list[str]:
@@ -123,7 +139,7 @@ def _render_name(name: str, described: dict[str, str]) -> Iterator[str]:
         yield from _render_class(name, source, described)
     elif source.is_function:
         yield _code(_signature(f"kvstore.{name}", source))
-        yield from _render_docstring(source)
+        yield from _render_function(name, source, described)
     else:
         yield _code(f"{name} = {source.value}")
         yield from _render_docstring(source)
@@ -132,7 +148,8 @@ def _render_name(name: str, described: dict[str, str]) -> Iterator[str]:
 def _render_class(name: str, source: griffe.Class, described: dict[str, str]) -> Iterator[str]:
     """Describe a class and its asynchronous counterpart together.
 
-    `described` maps the path of each member that is already on the page to the class under which it appears.
+    `described` maps the path of each member that is already on the page to the class under which it appears, and each
+    long description of an argument to the first function that has it.
     """
     cls = getattr(kvstore, name)
     async_cls = getattr(kvstore, _variants(name)[-1])
@@ -160,10 +177,11 @@ def _render_members(owner: str, members: list[Member], described: dict[str, str]
         yield f"Shared with a class above: {', '.join(links)}."
     new = [member for member in members if member.path not in described]
     described.update((member.path, owner) for member in new)
-    if attributes := [_render_attribute(member) for member in new if member.is_attribute]:
-        yield "\n".join(attributes)
+    attributes = [(member, _attribute_text(member)) for member in new if member.is_attribute]
+    if own := [(member, text) for member, text in attributes if not _is_common_argument(member.name, text)]:
+        yield "\n".join(_render_item(member.name, member.annotation, text) for member, text in own)
     for method in sorted((member for member in new if member.is_function), key=lambda member: member.name):
-        yield from _render_method(owner, method)
+        yield from _render_method(owner, method, described)
 
 
 def _member_link(owner: str, member: Member) -> str:
@@ -182,69 +200,118 @@ def _public_members(cls: type) -> dict[str, Member]:
 
 
 def _render_differences(sync_class: griffe.Class, async_class: griffe.Class) -> Iterator[str]:
-    """Yield the paragraphs of an asynchronous class's docstring that its synchronous counterpart does not have."""
-    known = _paragraphs(_docstring(sync_class).value)
-    different = [paragraph for paragraph in _paragraphs(_docstring(async_class).value) if paragraph not in known]
-    yield f"**`{async_class.name}`:** {' '.join(different) or 'The asynchronous counterpart of this class.'}"
+    """Yield the sentences of an asynchronous class's docstring that its synchronous counterpart does not have."""
+    known = _sentences(sync_class)
+    if different := [sentence for sentence in _sentences(async_class) if sentence.replace("Async", "") not in known]:
+        yield f"**`{async_class.name}`:** {' '.join(different)}"
 
 
-def _render_method(owner: str, method: griffe.Function) -> Iterator[str]:
+def _sentences(source: griffe.Object) -> list[str]:
+    return re.split(r"(?<=\.) ", _unwrap(_docstring(source).value))
+
+
+def _render_method(owner: str, method: griffe.Function, described: dict[str, str]) -> Iterator[str]:
     yield f"#### {owner}.{method.name}"
     returns = str(method.returns)
     is_awaitable = returns.startswith("Coroutine") or ("async" in method.labels and "AsyncIterator" not in returns)
     yield _code(_signature(method.name, method, is_sync=not owner.startswith("Async")))
     if is_awaitable:
         yield "*(awaitable)*"
-    yield from _render_docstring(method)
+    yield from _render_function(f"{owner}.{method.name}", method, described)
 
 
-def _render_attribute(attribute: griffe.Attribute) -> str:
+def _attribute_text(attribute: griffe.Attribute) -> str:
     sentences = []
     for section in _docstring(attribute).parsed:
         if section.kind is griffe.DocstringSectionKind.raises:
             sentences += (f"Raises `{item.annotation}`: {_unwrap(item.description)}" for item in section.value)
         else:
             sentences.append(_unwrap(section.value))
-    annotation = f" (`{_type(attribute.annotation)}`)" if attribute.annotation else ""
-    return f"- **`{attribute.name}`**{annotation}: {' '.join(sentences)}"
+    return " ".join(sentences)
 
 
-def _render_docstring(source: griffe.Object) -> Iterator[str]:
-    for section in _sections(source):
+def _render_docstring(source: griffe.Object) -> list[str]:
+    return _paragraphs(_docstring(source).value)
+
+
+def _render_function(title: str, function: griffe.Function, described: dict[str, str]) -> Iterator[str]:
+    if wrong := _arguments(function).keys() ^ _types(function).keys():
+        raise ValueError(f"The Args section of {function.path} does not match these parameters: {sorted(wrong)}")
+    for section in _sections(function):
         match section.kind.value:
             case "text":
                 yield from _paragraphs(section.value)
             case "parameters":
-                yield "Arguments:"
-                yield _render_arguments(_arguments(source))
+                yield from _render_arguments(title, function, described)
             case "returns" | "yields" as kind:
                 yield f"{kind.capitalize()}: {_unwrap(section.value[0].description)}"
             case "raises":
-                yield "Raises:"
-                yield "\n".join(f"- `{item.annotation}`: {_unwrap(item.description)}" for item in section.value)
+                yield from _render_errors(_errors(function))
             case kind:
-                raise ValueError(f"The docstring of {source.path} has an unsupported section: {kind}")
-    if source.is_function and (wrong := _arguments(source).keys() ^ {item.name for item in _parameters(source)}):
-        raise ValueError(f"The Args section of {source.path} does not match these parameters: {sorted(wrong)}")
+                raise ValueError(f"The docstring of {function.path} has an unsupported section: {kind}")
 
 
-def _render_arguments(arguments: dict[str, str]) -> str:
-    """List the arguments of a function. Those with the common description share one last item, which links to it."""
-    own = {name: text for name, text in arguments.items() if text != _common_arguments().get(name)}
-    if common := [name for name in arguments if name not in own]:
-        own["`, `".join(common)] = "See [common arguments](#common-arguments)."
-    return _render_list(own)
+def _render_arguments(title: str, function: griffe.Function, described: dict[str, str]) -> Iterator[str]:
+    """List the arguments of a function, except for the common ones. Link to a description that is already there."""
+    types = _types(function)
+    items = []
+    repeated: dict[str, list[str]] = {}
+    for name, text in _arguments(function).items():
+        if _is_common_argument(name, text):
+            continue
+        item = _render_item(name, types[name], text)
+        if len(text) > REPEATED_CHARACTERS_MAX and (first := described.setdefault(item, title)) != title:
+            repeated.setdefault(first, []).append(f"**`{name}`**")
+        else:
+            items.append(item)
+    items += (f"- {', '.join(names)}: As for {_link(first)}." for first, names in repeated.items())
+    if items:
+        yield "\n".join(items)
 
 
-def _render_list(descriptions: dict[str, str]) -> str:
-    return "\n".join(f"- `{name}`: {text}" for name, text in descriptions.items())
+def _render_errors(errors: list[tuple[str, str]]) -> Iterator[str]:
+    """List the errors of a function, and only name the common ones."""
+    common = [f"`{name}`" for name, text in errors if (name, text) in _common_errors()]
+    own = [f"- `{name}`: {text}" for name, text in errors if (name, text) not in _common_errors()]
+    if not own:
+        yield f"Raises: {', '.join(common)}."
+        return
+    yield f"Raises: {', '.join(common)}, and:" if common else "Raises:"
+    yield "\n".join(own)
+
+
+def _render_item(name: str, annotation: object, text: str) -> str:
+    return f"- **`{name}`** (`{_type(annotation)}`): {text}" if annotation else f"- **`{name}`**: {text}"
+
+
+def _is_common_argument(name: str, text: str) -> bool:
+    return name in COMMON_ARGUMENTS and (text == _common_arguments()[name] or DEFERRAL.fullmatch(text) is not None)
 
 
 @cache
 def _common_arguments() -> dict[str, str]:
-    methods = _public_members(kvstore.AsyncClient)
-    descriptions = _arguments(methods["get"]) | _arguments(methods["put"])
+    descriptions = _arguments(_client_method("get")) | _arguments(_client_method("put"))
     return {name: descriptions[name] for name in COMMON_ARGUMENTS}
+
+
+@cache
+def _common_errors() -> list[tuple[str, str]]:
+    errors = dict.fromkeys(error for name in ("put", "get", "history") for error in _errors(_client_method(name)))
+    return [error for name in COMMON_ERRORS for error in errors if error[0] == name]
+
+
+def _client_method(name: str) -> griffe.Function:
+    return _public_members(kvstore.AsyncClient)[name]
+
+
+def _errors(function: griffe.Function) -> list[tuple[str, str]]:
+    """Return the class and the description of each error that a docstring lists."""
+    sections = (section for section in _sections(function) if section.kind is griffe.DocstringSectionKind.raises)
+    return [(str(item.annotation), _unwrap(item.description)) for section in sections for item in section.value]
+
+
+def _types(function: griffe.Function) -> dict[str, object]:
+    return {parameter.name: parameter.annotation for parameter in _parameters(function)}
 
 
 def _arguments(source: griffe.Object) -> dict[str, str]:
@@ -268,7 +335,7 @@ def _parameters(function: griffe.Function) -> list[griffe.Parameter]:
 
 
 def _signature(name: str, function: griffe.Function, *, is_sync: bool = False) -> str:
-    """Format a signature. With `is_sync`, show the return type of the method's synchronous counterpart."""
+    """Format a signature without the types of its arguments. With `is_sync`, show the synchronous return type."""
     module = sys.modules[function.module.name]
     parts = []
     for parameter in _parameters(function):
@@ -277,22 +344,21 @@ def _signature(name: str, function: griffe.Function, *, is_sync: bool = False) -
         default = parameter.default
         if isinstance(constant := getattr(module, str(default), None), float):
             default = constant
-        parts.append(_declaration(parameter.name, parameter.annotation, default))
+        parts.append(_declaration(parameter.name, default))
     returns = re.sub(r"^Coroutine\[Any, Any, (.*)\]$", r"\1", _type(function.returns))
     return f"{_signature_text(name, parts)} -> {returns.removeprefix('Async') if is_sync else returns}"
 
 
 def _signature_text(name: str, parts: list[str]) -> str:
-    line = f"{name}({', '.join(parts)})"
-    return line if len(line) <= SIGNATURE_COLUMNS else "\n    ".join([f"{name}(", *(f"{p}," for p in parts)]) + "\n)"
+    return textwrap.fill(f"{name}({', '.join(parts)})", SIGNATURE_COLUMNS, subsequent_indent="    ")
 
 
 def _field(attribute: griffe.Attribute) -> str:
-    return _declaration(attribute.name, attribute.annotation, attribute.value)
+    return _declaration(attribute.name, attribute.value)
 
 
-def _declaration(name: str, annotation: object, default: object) -> str:
-    return f"{name}: {_type(annotation)}" + ("" if default is None else f" = {_type(default)}".replace("msgspec.", ""))
+def _declaration(name: str, default: object) -> str:
+    return name if default is None else f"{name}={_type(default)}".replace("msgspec.", "")
 
 
 def _type(annotation: object) -> str:

@@ -19,21 +19,15 @@ class Put(msgspec.Struct, frozen=True):
     value: Data
     """The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key still has this version, given as a string or as the result of `get()`.
-
-    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
-    """
+    """The version that the key must have, as for `put()`."""
     create: bool = False
     """If True, write only if the key does not exist. `create` cannot be combined with `if_match`."""
     fence: Fence | Fencing | None = None
-    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
-
-    A write with a fencing token fails if a later holder of the same lock has already used the key.
-    """
+    """The fencing token to send, as for `put()`."""
     ttl: Duration | None = None
-    """The value's time to live, from 0.1 seconds to ten years. By default the value never expires."""
+    """The value's time to live, as for `put()`."""
     content_type: str | None = None
-    """The media type to store with the value. The default content type is "application/octet-stream"."""
+    """The media type to store with the value, as for `put()`."""
     keep_ttl: bool = False
     """If True and the key exists, keep its expiry time and ignore `ttl`. A batch does not support `keep_ttl`."""
 
@@ -44,10 +38,7 @@ class Get(msgspec.Struct, frozen=True):
     key: str
     """The key to read."""
     fence: Fence | Fencing | None = None
-    """The fencing token of the read, given as a held lock, a won election or a `Fence`.
-
-    After a read with a fencing token, writes to the key with an older token of the same lock are rejected.
-    """
+    """The fencing token to send, as for `get()`."""
 
 
 class Delete(msgspec.Struct, frozen=True):
@@ -56,44 +47,32 @@ class Delete(msgspec.Struct, frozen=True):
     key: str
     """The key to delete."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Delete only if the key still has this version, given as a string or as the result of `get()`.
-
-    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
-    """
+    """The version that the key must have, as for `put()`."""
     fence: Fence | Fencing | None = None
-    """The fencing token of the delete, given as a held lock, a won election or a `Fence`.
-
-    A delete with a fencing token fails if a later holder of the same lock has already used the key.
-    """
+    """The fencing token to send, as for `put()`."""
 
 
 class Incr(msgspec.Struct, frozen=True):
-    """An operation that adds to a counter in a transaction, like `incr()`."""
+    """An operation that adds to a counter in a batch or a transaction, like `incr()`."""
 
     key: str
     """The key of the counter. A counter that does not exist yet starts at 0."""
     by: int = 1
     """The amount to add to the counter, which may be negative."""
     min: int | None = None
-    """The lowest value that the counter may reach. Going below `min` fails the transaction with `OutOfRange`."""
+    """The lowest value that the counter may reach. Going below `min` fails with `OutOfRange`."""
     max: int | None = None
-    """The highest value that the counter may reach. Going above `max` fails the transaction with `OutOfRange`."""
+    """The highest value that the counter may reach. Going above `max` fails with `OutOfRange`."""
     ttl: Duration | None = None
     """The time until the key expires, if this operation creates the key."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key still has this version, given as a string or as the result of `get()`.
-
-    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
-    """
+    """The version that the key must have, as for `put()`."""
     fence: Fence | Fencing | None = None
-    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
-
-    A write with a fencing token fails if a later holder of the same lock has already used the key.
-    """
+    """The fencing token to send, as for `put()`."""
 
 
 class Append(msgspec.Struct, frozen=True):
-    """An operation that appends data to a value in a transaction, like `append()`."""
+    """An operation that appends data to a value in a batch or a transaction, like `append()`."""
 
     key: str
     """The key to append to, which is created if it does not exist."""
@@ -104,15 +83,9 @@ class Append(msgspec.Struct, frozen=True):
     content_type: str | None = None
     """The media type of the value, if this operation creates the key."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key still has this version, given as a string or as the result of `get()`.
-
-    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
-    """
+    """The version that the key must have, as for `put()`."""
     fence: Fence | Fencing | None = None
-    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
-
-    A write with a fencing token fails if a later holder of the same lock has already used the key.
-    """
+    """The fencing token to send, as for `put()`."""
 
 
 class Touch(msgspec.Struct, frozen=True):
@@ -123,15 +96,9 @@ class Touch(msgspec.Struct, frozen=True):
     ttl: Duration | None
     """The time from now until the key expires. With `ttl=None`, the key never expires."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Change the TTL only if the key still has this version, given as a string or as the result of `get()`.
-
-    With `if_match="*"`, any existing value matches.
-    """
+    """The version that the key must have, as for `put()`."""
     fence: Fence | Fencing | None = None
-    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
-
-    A write with a fencing token fails if a later holder of the same lock has already used the key.
-    """
+    """The fencing token to send, as for `put()`."""
 
 
 class GetSet(msgspec.Struct, frozen=True):
@@ -142,21 +109,15 @@ class GetSet(msgspec.Struct, frozen=True):
     value: Data
     """The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB."""
     ttl: Duration | None = None
-    """The value's time to live, from 0.1 seconds to ten years. By default the value never expires."""
+    """The value's time to live, as for `put()`."""
     content_type: str | None = None
-    """The media type to store with the value. The default content type is "application/octet-stream"."""
+    """The media type to store with the value, as for `put()`."""
     keep_ttl: bool = False
     """If True and the key exists, keep its expiry time and ignore `ttl`."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """Write only if the key still has this version, given as a string or as the result of `get()`.
-
-    With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist.
-    """
+    """The version that the key must have, as for `put()`."""
     fence: Fence | Fencing | None = None
-    """The fencing token of the write, given as a held lock, a won election or a `Fence`.
-
-    A write with a fencing token fails if a later holder of the same lock has already used the key.
-    """
+    """The fencing token to send, as for `put()`."""
 
 
 class Compare(msgspec.Struct, frozen=True):

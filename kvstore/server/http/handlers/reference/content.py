@@ -9,6 +9,10 @@ from kvstore.server.http.handlers.reference.document import JsonObject
 
 COMMON_PARAMETERS = ("consistency", "r", "w", "timeout", "Idempotency-Key", "idempotency")
 """The parameters that many routes accept. The page explains them once instead of under each route."""
+REPEATED_CHARACTERS_MAX = 70
+"""A longer description appears under only one route. A reference to that route would not shorten one of this length."""
+Row = tuple[str, str, str]
+"""The name, the location and the description of a parameter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +49,17 @@ def reference_blocks(document: JsonObject) -> Iterator[Block]:
     yield (
         "Any node can serve a request for any key. You can run the examples in this order against a new cluster "
         "started with `kvstore dev`. Each example shows the status and the body of its response. `$TOKEN` stands for "
-        "the `token` field of the most recent response that had one."
+        "the `token` field of the most recent response that had one. The section \"All requests\" explains the "
+        "parameters that a route only names."
     )
+    first_routes: dict[Row, str] = {}
     for tag in document["tags"]:
         yield Heading(2, tag["name"])
         if "description" in tag:
             yield tag["description"]
         for path, method, operation in _operations(document):
             if tag["name"] in operation["tags"]:
-                yield from _route_blocks(document, path, method, operation)
+                yield from _route_blocks(document, f"{method} {path}", operation, first_routes)
     yield Heading(2, "All requests")
     descriptions = {
         parameter["name"]: parameter["description"]
@@ -63,15 +69,11 @@ def reference_blocks(document: JsonObject) -> Iterator[Block]:
     yield Table(("Parameter", "Description"), [(f"`{name}`", descriptions[name]) for name in COMMON_PARAMETERS])
     yield Table(("Topic", "Description"), [(rule["name"], rule["description"]) for rule in document["x-conventions"]])
     yield Heading(2, "Errors")
-    yield (
-        "Every error response is a problem document with a `code` field. For each code, this table gives the usual "
-        "HTTP status, whether a write that gets this error was applied, and what to do."
-    )
-    errors = [
-        (f"`{code}`", str(error["status"]), error["outcome"], error["title"], error["advice"])
-        for code, error in document["x-problems"].items()
-    ]
-    yield Table(("Code", "Status", "Outcome of a write", "Meaning", "What to do"), errors)
+    problems = document["x-problems"]
+    unknown = " or ".join(f"`{code}`" for code, error in problems.items() if error["outcome"] == "unknown")
+    yield f"A write that gets an error was not applied, unless the `code` is {unknown}. The status is the usual one."
+    errors = [(f"`{code}`", str(error["status"]), error["title"], error["advice"]) for code, error in problems.items()]
+    yield Table(("Code", "Status", "Meaning", "What to do"), errors)
 
 
 def _operations(document: JsonObject) -> Iterator[tuple[str, str, JsonObject]]:
@@ -82,10 +84,12 @@ def _operations(document: JsonObject) -> Iterator[tuple[str, str, JsonObject]]:
                 yield path, method.upper(), operation
 
 
-def _route_blocks(document: JsonObject, path: str, method: str, operation: JsonObject) -> Iterator[Block]:
-    """Yield the section about one route: its heading, description, example and parameters."""
+def _route_blocks(
+    document: JsonObject, route: str, operation: JsonObject, first_routes: dict[Row, str]
+) -> Iterator[Block]:
+    """Yield the section about one route. `first_routes` has the route under which each parameter first appeared."""
     example = operation["x-example"]
-    yield Heading(3, f"{method} {path}")
+    yield Heading(3, route)
     yield f"{operation['summary']}. {operation.get('description', '')}".rstrip()
     yield Example(example["curl"], example["status"], example.get("answer", ""))
     parameters = operation.get("parameters", ())
@@ -98,11 +102,17 @@ def _route_blocks(document: JsonObject, path: str, method: str, operation: JsonO
     rows += [
         (f"`{name}`", "body", text) for name, text in _body_fields(_object_schema(document, body_schema), document)
     ]
+    names_by_route: dict[str, list[str]] = {}
+    for row in [row for row in rows if len(row[2]) > REPEATED_CHARACTERS_MAX]:
+        if (first := first_routes.setdefault(row, route)) != route:
+            names_by_route.setdefault(first, []).append(row[0])
+            rows.remove(row)
     if rows:
         yield Table(("Name", "Location", "Description"), rows)
     common = [f"`{parameter['name']}`" for parameter in parameters if parameter["name"] in COMMON_PARAMETERS]
-    if common:
-        yield f'This route also accepts {", ".join(common)}. See the section "All requests".'
+    groups = [", ".join(common), *(f"{', '.join(names)} as in `{first}`" for first, names in names_by_route.items())]
+    if any(groups):
+        yield f"It also accepts {'; '.join(filter(None, groups))}."
 
 
 def _description(field: JsonObject, is_required: bool) -> str:
