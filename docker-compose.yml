@@ -63,7 +63,7 @@ x-settings: &settings
   KVSTORE_MEMBERS: n1=n1:7101,n2=n2:7101,n3=n3:7101
   KVSTORE_CLUSTER_SECRET_FILE: /secret/cluster
   # This trial setup has no TLS or tokens. Only this machine and containers on this network can reach the nodes. For a
-  # setup with both, see docs/guides/production.md#compose.
+  # setup with both, see docs/guides/containers.md#a-production-setup.
   KVSTORE_ALLOW_INSECURE: "true"
   KVSTORE_LOG_FORMAT: json
   # Request bodies and the 128 MiB cache are a node's largest uses of memory. Together they stay well below mem_limit.

@@ -272,12 +272,9 @@ def _render_arguments(title: str, function: griffe.Function, described: dict[str
 def _render_errors(errors: list[tuple[str, str]]) -> Iterator[str]:
     """List the errors of a function, and only name the common ones."""
     common = [f"`{name}`" for name, text in errors if (name, text) in _common_errors()]
-    own = [f"- `{name}`: {text}" for name, text in errors if (name, text) not in _common_errors()]
-    if not own:
-        yield f"Raises: {', '.join(common)}."
-        return
-    yield f"Raises: {', '.join(common)}, and:" if common else "Raises:"
-    yield "\n".join(own)
+    own = [f"`{name}`: {text}" for name, text in errors if (name, text) not in _common_errors()]
+    items = [*own, f"{', '.join(common)}."] if common else own
+    yield f"Raises {items[0]}" if len(items) == 1 else "Raises:\n\n" + "\n".join(f"- {item}" for item in items)
 
 
 def _render_item(name: str, annotation: object, text: str) -> str:

@@ -81,7 +81,7 @@ class KvstoreError(Exception):
         self.detail = detail
         """The human-readable error message.
 
-        The wording of error messages may change between releases, so programs should check `code` instead.
+        Its wording may change between releases, so programs should check `code`.
         """
         if code is not None:
             self.code = code
@@ -134,7 +134,7 @@ class BadFence(BadRequest):
 
 
 class Unsupported(BadRequest):
-    """An engine such as etcd (see docs/guides/engines.md), or a node of an older release, lacks the feature."""
+    """An engine such as etcd (see docs/guides/etcd.md), or a node of an older release, lacks the feature."""
 
     code = "unsupported"
 
@@ -176,7 +176,7 @@ class QuorumUnavailable(Unavailable):
 class VersionLost(QuorumUnavailable):
     """The store does not have the version that a session or `at_least` requires, for example after a restore.
 
-    Retrying after `VersionLost` does not help, so start a new session or read without `at_least`.
+    Retrying does not help, so start a new session or read without `at_least`.
     """
 
     code = "version-lost"
@@ -308,9 +308,8 @@ class OutcomeUnknown(KvstoreError):
     def idempotency_key(self) -> str | None:
         """The idempotency key to pass to a repeated call to learn the outcome, or None if the write had no such key.
 
-        Repeat a write with an unknown outcome promptly, because the store keeps its result for ten minutes at most. If
-        the client generated the idempotency key, the client's later writes can erase the stored result sooner. Once the
-        stored result is gone, the outcome of the write stays unknown.
+        Repeat the call promptly, because the outcome stays unknown once the store has dropped the result. That happens
+        after ten minutes, or sooner if the client generated the key and writes again.
         """
         return self._typed_field("idempotency_key", str)
 

@@ -97,8 +97,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     async def close(self) -> None:
         """Close the client's connections and watches, and end its waits for locks.
 
-        A closed client cannot be used again. Closing a client does not release the locks that it holds. A closed client
-        stops renewing its locks, so they become free when their leases expire. Its registered keys expire too.
+        A closed client cannot be used again. It neither releases nor renews its locks and registered keys, so they
+        expire.
         """
         if self._loop.closes_without_waiting(self._close_soon):
             return
@@ -141,15 +141,13 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> AsyncSession:
         """Create a session, which guarantees read-your-writes and monotonic reads.
 
-        A session is useful at the weak and eventual consistency levels, where a read could otherwise return stale data.
-        A session remembers the versions of up to 128 keys, and uses the strong consistency level for any further keys.
-        To stay within the limit of 128 keys per session, create one session for each user of your application.
+        A session is useful at the weak and eventual levels. It remembers the versions of up to 128 keys, and uses the
+        strong level for any further keys, so create one for each user of your application.
 
         Args:
             header: The saved state of an earlier session to continue, taken from that session's `header` attribute. By
                 default a new session starts.
-            consistency: The default consistency level of the session's calls. By default, the session uses the client's
-                consistency level.
+            consistency: The default consistency level of the session's calls. The default is the client's level.
 
         Returns:
             The session, which has the client's methods for single keys and `txn()`.
@@ -178,11 +176,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     ) -> AsyncWatch:
         """Watch the keys that start with a prefix, or one key, and receive an `Event` for each change.
 
-        A watch always delivers the latest state of each changed key. If a key changes several times, a watch may skip
-        the intermediate versions. A watch never delivers an older version of a key after a newer one, unless the store
-        is restored to an earlier state. The watch reconnects by itself after an outage. A synchronous watch has already
-        started when `watch()` returns. An asynchronous watch starts when it is awaited, entered with `async with`, or
-        first read.
+        A watch always delivers the latest state of each changed key, but may skip intermediate versions. It never
+        delivers an older version of a key after a newer one, unless the store is restored to an earlier state. The
+        watch reconnects by itself after an outage. `Watch` and `AsyncWatch` say when it starts.
 
         Args:
             prefix: Watch only the keys that start with this text. By default all keys are watched.
@@ -193,8 +189,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             snapshot: If True, the initial state is that of one moment, as in `list()`, and no later event is older than
                 that moment. The same holds when the watch lists the keys again after a reset. The errors of `list()`
                 that a retry cannot fix, such as `TooLarge`, end the watch.
-            after: The `id` of an event from an earlier watch. The new watch resumes just after the event with this
-                `id`.
+            after: The `id` of an earlier watch's event, after which to resume.
             max_outage: The seconds that the watch may stay disconnected before it raises `Unavailable`. By default the
                 watch keeps reconnecting forever.
 
@@ -275,9 +270,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             name: The name of the lock, 1 to 256 bytes of UTF-8 without NUL.
             ttl: The duration of the lease in seconds, from 1 to 3,600. The client renews the lease in the background.
                 If the holder dies, the lock becomes free when the lease expires.
-            wait: How many seconds to wait for the lock. The default wait for a lock is 10 minutes, `wait=0` tries only
-                once, and `wait=math.inf` waits forever.
-            owner: The name under which other clients see the lock's holder. The default owner name is `HOSTNAME:PID`.
+            wait: How many seconds to wait for the lock. The default is 10 minutes, `wait=0` tries only once, and
+                `wait=math.inf` waits forever.
+            owner: The name under which other clients see the lock's holder. The default is `HOSTNAME:PID`.
             permits: How many holders the lock can have at the same time, from 1 to 100. A lock with more than one
                 permit is a semaphore, and all of its clients must pass the same `permits`.
 
@@ -293,8 +288,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
 
         Args:
             prefix: List only the locks whose names start with this text. By default all held locks are listed.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             One `LockInfo` per held lock, sorted by name.
@@ -312,8 +306,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
 
         Args:
             name: The name of the lock.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The lock's holders and its number of waiters, or None if the lock is free.
@@ -332,13 +325,11 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         The first candidate that is proposed in a vote wins permanently, and every caller gets that same winner.
 
         Args:
-            name: The name of the vote, 1 to 256 bytes of UTF-8 without NUL. A vote is decided only once, so use a new
-                vote name for each decision.
+            name: The name of the vote, 1 to 256 bytes of UTF-8 without NUL. Use a new name for each decision.
             candidate: The candidate to propose, 1 to 256 bytes of UTF-8 without NUL.
-            value: Data to store with the vote's result if this candidate wins. The data must be serializable as JSON,
-                and the JSON can be at most 64 KiB.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            value: Data to store with the vote's result if this candidate wins. It must be serializable as at most 64
+                KiB of JSON.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The result of the vote, whose `winner` may be another caller's candidate.
@@ -361,8 +352,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
 
         Args:
             name: The name of the vote.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The result of the vote, or None if no candidate has been proposed yet.
@@ -378,15 +368,13 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     def election(
         self, name: str, *, candidate: str | None = None, ttl: Duration = 10.0, wait: Duration | None = None
     ) -> AsyncElection:
-        """Create an object for a leader election. No request is sent until the candidate tries to become the leader.
+        """Create an object for a leader election. No request is sent until the candidate campaigns.
 
-        Use the election object in a `with` block to be the leader while the block runs, or call its `campaign()` and
-        `resign()`. An election is implemented as a lock with the same name, whose holder is the leader.
+        Use it in a `with` block, or call its `campaign()` and `resign()`.
 
         Args:
             name: The name of the election, 1 to 256 bytes of UTF-8 without NUL.
-            candidate: The name under which other clients see this candidate. The default candidate name is
-                `HOSTNAME:PID`.
+            candidate: The name under which other clients see this candidate. The default is `HOSTNAME:PID`.
             ttl: The duration of the leader's lease in seconds, from 1 to 3,600. The client renews the lease in the
                 background. If the leader dies, another candidate takes over when the lease expires.
             wait: How many seconds to wait to become the leader. By default a candidate waits forever, and with `wait=0`

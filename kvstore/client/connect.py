@@ -36,31 +36,28 @@ def connect(
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
-            `etcd://HOST,HOST` for etcd (see docs/guides/engines.md). By default the addresses come from the
-            environment variable `KVSTORE_ENDPOINTS`. If that variable is unset or empty, the client connects to the
-            nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to 7003.
+            `etcd://HOST,HOST` for etcd (see docs/guides/etcd.md). The default is the environment variable
+            `KVSTORE_ENDPOINTS` or, if that is unset or empty, the nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to
+            7003.
         timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
-        consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
-            `consistency=None`, the client uses the default level that the nodes are configured with.
+        consistency: The default consistency level of each call: "strong", "weak" or "eventual". With None, the nodes'
+            default level applies.
         routing: If True, the client learns where keys are placed, and sends each request to a near node that does not
             have to forward it. With `routing=False`, the client uses the first node that responds.
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
-            the write when the response is lost. With `idempotent=False`, a write whose response is lost raises
-            `OutcomeUnknown`.
+            it. Otherwise a lost response raises `OutcomeUnknown`.
         follow_members: If True, the client also uses the addresses that the cluster's members advertise, and follows
-            the members as nodes are added, replaced and removed. By default the setting comes from the environment
-            variable `KVSTORE_FOLLOW_MEMBERS`, or else is False. It has no effect on a local file or on etcd.
-        token: The access token, for nodes that require authentication. By default the access token comes from the
-            environment variable `KVSTORE_TOKEN`.
-        token_file: The path of a file that contains the access token. By default the token file's path comes from the
-            environment variable `KVSTORE_TOKEN_FILE`. The client reloads the token file and the TLS files when they
-            change.
-        ca: The path of a PEM file with the CA certificates to trust. By default the client trusts the CA file in the
-            environment variable `KVSTORE_CA`, or else the system's CAs.
-        cert: The path of a PEM file with a client certificate, for nodes that require one. By default the certificate's
-            path comes from the environment variable `KVSTORE_CERT`.
-        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. By default the
-            private key's path comes from the environment variable `KVSTORE_KEY`.
+            the members as nodes are added, replaced and removed. The default is `KVSTORE_FOLLOW_MEMBERS`, or else
+            False. It has no effect on a local file or on etcd.
+        token: The access token, for nodes that require authentication. The default is `KVSTORE_TOKEN`.
+        token_file: The path of a file that contains the access token. The default is `KVSTORE_TOKEN_FILE`. The client
+            reloads the token file and the TLS files when they change.
+        ca: The path of a PEM file with the CA certificates to trust. The default is `KVSTORE_CA`, or else the system's
+            CAs.
+        cert: The path of a PEM file with a client certificate, for nodes that require one. The default is
+            `KVSTORE_CERT`.
+        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. The default is
+            `KVSTORE_KEY`.
 
     Returns:
         A synchronous client, which any number of threads can share.
@@ -102,31 +99,28 @@ def connect_async(
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
-            `etcd://HOST,HOST` for etcd (see docs/guides/engines.md). By default the addresses come from the
-            environment variable `KVSTORE_ENDPOINTS`. If that variable is unset or empty, the client connects to the
-            nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to 7003.
+            `etcd://HOST,HOST` for etcd (see docs/guides/etcd.md). The default is the environment variable
+            `KVSTORE_ENDPOINTS` or, if that is unset or empty, the nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to
+            7003.
         timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
-        consistency: The default consistency level of each call: "strong", "weak" or "eventual". With
-            `consistency=None`, the client uses the default level that the nodes are configured with.
+        consistency: The default consistency level of each call: "strong", "weak" or "eventual". With None, the nodes'
+            default level applies.
         routing: If True, the client learns where keys are placed, and sends each request to a near node that does not
             have to forward it. With `routing=False`, the client uses the first node that responds.
         idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
-            the write when the response is lost. With `idempotent=False`, a write whose response is lost raises
-            `OutcomeUnknown`.
+            it. Otherwise a lost response raises `OutcomeUnknown`.
         follow_members: If True, the client also uses the addresses that the cluster's members advertise, and follows
-            the members as nodes are added, replaced and removed. By default the setting comes from the environment
-            variable `KVSTORE_FOLLOW_MEMBERS`, or else is False. It has no effect on a local file or on etcd.
-        token: The access token, for nodes that require authentication. By default the access token comes from the
-            environment variable `KVSTORE_TOKEN`.
-        token_file: The path of a file that contains the access token. By default the token file's path comes from the
-            environment variable `KVSTORE_TOKEN_FILE`. The client reloads the token file and the TLS files when they
-            change.
-        ca: The path of a PEM file with the CA certificates to trust. By default the client trusts the CA file in the
-            environment variable `KVSTORE_CA`, or else the system's CAs.
-        cert: The path of a PEM file with a client certificate, for nodes that require one. By default the certificate's
-            path comes from the environment variable `KVSTORE_CERT`.
-        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. By default the
-            private key's path comes from the environment variable `KVSTORE_KEY`.
+            the members as nodes are added, replaced and removed. The default is `KVSTORE_FOLLOW_MEMBERS`, or else
+            False. It has no effect on a local file or on etcd.
+        token: The access token, for nodes that require authentication. The default is `KVSTORE_TOKEN`.
+        token_file: The path of a file that contains the access token. The default is `KVSTORE_TOKEN_FILE`. The client
+            reloads the token file and the TLS files when they change.
+        ca: The path of a PEM file with the CA certificates to trust. The default is `KVSTORE_CA`, or else the system's
+            CAs.
+        cert: The path of a PEM file with a client certificate, for nodes that require one. The default is
+            `KVSTORE_CERT`.
+        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. The default is
+            `KVSTORE_KEY`.
 
     Returns:
         An asynchronous client, for use on one event loop at a time.

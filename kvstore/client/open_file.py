@@ -1,6 +1,6 @@
 """The functions that create a client for a local file, which the processes of one host share without a server.
 
-The guarantees are described in docs/guides/python-client.md#use-a-local-file.
+The guarantees are described in docs/guides/local-file.md.
 """
 
 from __future__ import annotations

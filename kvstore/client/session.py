@@ -31,8 +31,8 @@ class AsyncSession(AsyncKeys):
     def header(self) -> str:
         """The current state of the session as text, for example to store in a cookie.
 
-        To continue a session elsewhere, pass its `header` text to `session()` on any client, or send it in the HTTP
-        header `KV-Session`.
+        To continue the session elsewhere, pass it to `session()` on any client, or send it in the HTTP header
+        `KV-Session`.
         """
         return str(self._session)
 

@@ -11,8 +11,7 @@ Consistency = Literal["strong", "weak", "eventual"]
 """The consistency level of a request.
 
 A "strong" request is linearizable, and needs a majority of the key's replicas. A "weak" or an "eventual" request needs
-only one replica by default, so it is faster and survives more failures. A "weak" or an "eventual" read may return stale
-data.
+only one replica by default, so it is faster and survives more failures, but a read may return stale data.
 """
 Count = int | Literal["one", "quorum", "all"]
 """How many replicas must respond to a read (`r`), or must have a write on disk (`w`)."""
@@ -29,9 +28,8 @@ Data = bytes | bytearray | memoryview | str
 class Fence(msgspec.Struct, frozen=True):
     """A fencing token with the name of its lock, for the `fence` argument of reads and writes.
 
-    Each acquisition of a lock gets a higher fencing token than all earlier acquisitions. The store remembers the
-    highest fencing token that was used with each key, and rejects requests with a lower one. Fencing tokens prevent a
-    lock holder that was paused from overwriting the work of the next holder.
+    Each acquisition of a lock gets a higher token than all earlier ones. A key remembers the highest token that was
+    used with it and rejects lower ones, so a paused holder cannot overwrite the work of the next one.
     """
 
     lock: str

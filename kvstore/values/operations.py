@@ -75,7 +75,7 @@ class Append(msgspec.Struct, frozen=True):
     """An operation that appends data to a value in a batch or a transaction, like `append()`."""
 
     key: str
-    """The key to append to, which is created if it does not exist."""
+    """The key, which is created if it does not exist."""
     value: Data
     """The data to append, as bytes or as a str, which is stored as UTF-8."""
     ttl: Duration | None = None

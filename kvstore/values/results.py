@@ -40,9 +40,7 @@ class Value(msgspec.Struct, frozen=True):
     value: bytes
     """The stored bytes."""
     version: str
-    """The version of the value, which identifies the write that stored the value.
-
-    Pass the version as `if_match` to write only if the key is unchanged.
+    """The version of the write that stored the value. Pass it as `if_match` to write only if the key is unchanged.
     """
     content_type: str
     """The media type that was stored with the value."""
@@ -229,7 +227,7 @@ class Decision(msgspec.Struct, frozen=True):
     is_new: bool
     """True if this call decided the vote.
 
-    `is_new` is False if the vote was already decided, and is always False in the result of `vote_result()`.
+    It is always False in the result of `vote_result()`.
     """
     decided_at: str | None = None
     """The time at which the vote was decided, as an RFC 3339 timestamp in UTC."""

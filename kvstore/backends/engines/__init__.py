@@ -2,5 +2,5 @@
 
 Start with engine.py, which defines the few operations that an engine must provide. store.py builds the whole Store
 interface on those operations, and layout.py describes the keys that it stores. etcd.py is the built-in engine.
-docs/guides/engines.md describes the backend for users.
+docs/guides/etcd.md describes the backend for users.
 """

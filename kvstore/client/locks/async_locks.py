@@ -26,7 +26,7 @@ class AsyncLock(AsyncLeaseHolder):
     def fence(self) -> int:
         """The fencing token that this holder got when it acquired the lock.
 
-        Each acquisition of a lock gets a higher fencing token than all earlier acquisitions.
+        It is higher than those of all earlier holders.
 
         Raises:
             LockLost: This lock object does not hold the lock, or has lost it.
@@ -112,8 +112,8 @@ class AsyncElection(AsyncLeaseHolder):
         Raises:
             LockLost: The leadership had already been lost.
             RuntimeError: This candidate has not won the election.
-            KvstoreError: The resignation failed, for example because the store is unavailable. After a failed
-                resignation, the leadership ends when the leader's lease expires.
+            KvstoreError: The resignation failed, for example because the store is unavailable. The leadership then ends
+                when its lease expires.
         """
         await self.give_back()
 

@@ -143,7 +143,7 @@ class AsyncLeaseHolder:
     def token(self) -> str:
         """The secret token with which the holder renews and releases the lock.
 
-        The secret lock token is different from the fencing token.
+        It is not the fencing token.
 
         Raises:
             LockLost: This lock object does not hold the lock, or has lost it.
@@ -161,12 +161,12 @@ class AsyncLeaseHolder:
     async def renew(self) -> None:
         """Renew the lock's lease now.
 
-        Calling `renew()` is rarely needed, because the client renews the lease in the background.
+        This is rarely needed, because the client renews the lease in the background.
 
         Raises:
             LockLost: This lock object does not hold the lock, or has lost it.
-            KvstoreError: The renewal failed, for example because the store is unavailable. After a failed renewal, the
-                lock stays held until its current lease expires.
+            KvstoreError: The renewal failed, for example because the store is unavailable. The lock then stays held
+                until its current lease expires.
         """
         await self._require_held().renew()
 

@@ -51,7 +51,7 @@ class LeaseHolder:
     def token(self) -> str:
         """The secret token with which the holder renews and releases the lock.
 
-        The secret lock token is different from the fencing token.
+        It is not the fencing token.
 
         Raises:
             LockLost: This lock object does not hold the lock, or has lost it.
@@ -69,12 +69,12 @@ class LeaseHolder:
     def renew(self) -> None:
         """Renew the lock's lease now.
 
-        Calling `renew()` is rarely needed, because the client renews the lease in the background.
+        This is rarely needed, because the client renews the lease in the background.
 
         Raises:
             LockLost: This lock object does not hold the lock, or has lost it.
-            KvstoreError: The renewal failed, for example because the store is unavailable. After a failed renewal, the
-                lock stays held until its current lease expires.
+            KvstoreError: The renewal failed, for example because the store is unavailable. The lock then stays held
+                until its current lease expires.
         """
         self._run(self._holder.renew)
 
@@ -122,7 +122,7 @@ class Lock(LeaseHolder):
     def fence(self) -> int:
         """The fencing token that this holder got when it acquired the lock.
 
-        Each acquisition of a lock gets a higher fencing token than all earlier acquisitions.
+        It is higher than those of all earlier holders.
 
         Raises:
             LockLost: This lock object does not hold the lock, or has lost it.
@@ -205,8 +205,8 @@ class Election(LeaseHolder):
         Raises:
             LockLost: The leadership had already been lost.
             RuntimeError: This candidate has not won the election.
-            KvstoreError: The resignation failed, for example because the store is unavailable. After a failed
-                resignation, the leadership ends when the leader's lease expires.
+            KvstoreError: The resignation failed, for example because the store is unavailable. The leadership then ends
+                when its lease expires.
         """
         self._release()
 

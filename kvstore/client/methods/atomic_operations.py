@@ -73,12 +73,12 @@ class AsyncAtomicOperations(ClientBase):
         Args:
             key: The key of the counter. A counter that does not exist yet starts at 0.
             by: The amount to add to the counter, which may be negative.
-            min: The lowest value that the counter may reach. By default the counter has no minimum.
-            max: The highest value that the counter may reach. By default the counter has no maximum.
+            min: The lowest value that the counter may reach.
+            max: The highest value that the counter may reach.
             ttl: The time until the key expires, if this call creates the key. An existing key keeps its expiry time.
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
-                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
-                exist. Without `if_match`, the write is unconditional.
+                string. With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist. Without
+                `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is "strong", whatever the
@@ -87,8 +87,7 @@ class AsyncAtomicOperations(ClientBase):
                 strong write waits for at least a majority of the replicas, and a weak one for exactly one node.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The new value of the counter. At the weak and eventual levels, it is the node's estimate.
@@ -126,13 +125,13 @@ class AsyncAtomicOperations(ClientBase):
         A weak or eventual append works like a weak `incr()`. The appends that one node receives keep their order.
 
         Args:
-            key: The key to append to, which is created if it does not exist.
+            key: The key, which is created if it does not exist.
             value: The data to append, as bytes or as a str, which is stored as UTF-8.
             ttl: The time until the key expires, if this call creates the key. An existing key keeps its expiry time.
             content_type: The media type of the value, if this call creates the key.
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
-                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
-                exist. Without `if_match`, the write is unconditional.
+                string. With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist. Without
+                `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is "strong", whatever the
@@ -141,8 +140,7 @@ class AsyncAtomicOperations(ClientBase):
                 strong write waits for at least a majority of the replicas, and a weak one for exactly one node.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The new version of the key, and how many replicas have stored it. The version of a weak or eventual append
@@ -173,23 +171,22 @@ class AsyncAtomicOperations(ClientBase):
     ) -> bool:
         """Set or remove the TTL of a key without changing its value.
 
-        `touch()` gives the key a new version, and always uses the strong consistency level.
+        `touch()` gives the key a new version, and is always strong.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             ttl: The key's new time to live, from 0.1 seconds to ten years. With `ttl=None`, the key never
                 expires.
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
-                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
-                exist. Without `if_match`, the write is unconditional.
+                string. With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist. Without
+                `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                write always waits for at least a majority of the replicas, which is also the default.
+                default and the minimum is a majority.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             True if the TTL was changed, and False if the key does not exist.
@@ -213,7 +210,7 @@ class AsyncAtomicOperations(ClientBase):
         """Read a key and set its TTL, for example to extend a login session on each use.
 
         The returned value is the one that has the new TTL, even if other clients write the key at the same time.
-        `get_and_touch()` gives the key a new version, and always uses the strong consistency level.
+        `get_and_touch()` gives the key a new version, and is always strong.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
@@ -259,7 +256,7 @@ class AsyncAtomicOperations(ClientBase):
     ) -> Value | None:
         """Atomically write a value and return the value that it replaces.
 
-        `getset()` always uses the strong consistency level.
+        `getset()` is always strong.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
@@ -267,19 +264,17 @@ class AsyncAtomicOperations(ClientBase):
             ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
-            content_type: The media type to store with the value. The default content type is
-                "application/octet-stream".
+            content_type: The media type to store with the value. The default is "application/octet-stream".
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
-                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
-                exist. Without `if_match`, the write is unconditional.
+                string. With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist. Without
+                `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                write always waits for at least a majority of the replicas, which is also the default.
+                default and the minimum is a majority.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The previous value, or None if the key did not exist.
@@ -326,25 +321,21 @@ class AsyncAtomicOperations(ClientBase):
     ) -> list[Any]:
         """Run a transaction: apply all operations atomically, or none.
 
-        `txn()` always uses the strong consistency level.
+        `txn()` is always strong.
 
         A transaction can have 1,000 comparisons and operations in total, and can change 100 keys.
 
         Args:
-            operations: The operations of the transaction, as `Get`, `Put`, `Delete`, `Incr`, `Append`, `Touch` and
-                `GetSet` objects. Each operation of a transaction sees the effects of the operations before it.
-            compare: The conditions of the transaction, as `Compare` objects. The transaction is applied only if all of
-                its conditions hold.
+            operations: The operations, each of which sees the effects of those before it.
+            compare: The conditions that must all hold for the transaction to be applied.
             w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                write always waits for at least a majority of the replicas, which is also the default.
+                default and the minimum is a majority.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
-            One result per operation, in order. Each operation has the same result as the matching client method, so a
-                `Get` gives what `get()` would return.
+            One result per operation, in order. Each is that of the matching client method, such as `get()` for a `Get`.
 
         Raises:
             ConditionFailed: A comparison does not hold, or an operation failed, such as a `Touch` of a key that does

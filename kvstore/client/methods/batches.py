@@ -71,23 +71,20 @@ class AsyncBatches(ClientBase):
     ) -> Any:
         """Run many independent operations in one request. Unlike a transaction, a batch is not atomic.
 
-        Operations on the same key take effect in the order given. An operation that fails does not affect the other
-        operations of the batch.
+        Operations on the same key take effect in the order given. One that fails does not affect the others.
 
         Args:
             operations: Up to 1,000 `Get`, `Put`, `Delete`, `Incr` and `Append` objects, with at most 16 MiB of values
                 in total.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level, but a batch with an `Incr` or an `Append` is strong.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level, but a
+                batch with an `Incr` or an `Append` is strong.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one at the others.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
-                waits for one replica.
+                "all". The default is a majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             One result per operation, in order. The result of a `Get` is a `Value` or None, that of an `Incr` is the new
@@ -129,8 +126,7 @@ class AsyncBatches(ClientBase):
             keys: The keys to read.
             consistency: The consistency level, as for `batch()`.
             r: How many replicas must respond, as for `batch()`.
-            timeout: The time limit of each batch. By default, the call uses the timeout that the client was created
-                with.
+            timeout: The time limit of each batch. The default is the client's timeout.
 
         Returns:
             The values by key, in the order of `keys`. A key that does not exist is left out.
@@ -179,8 +175,7 @@ class AsyncBatches(ClientBase):
             content_type: The media type to store with each value, as for `put()`.
             consistency: The consistency level, as for `batch()`.
             w: How many replicas must have each write on disk, as for `batch()`.
-            timeout: The time limit of each batch. By default, the call uses the timeout that the client was created
-                with.
+            timeout: The time limit of each batch. The default is the client's timeout.
 
         Raises:
             TypeError: A value is neither bytes nor str.

@@ -51,8 +51,7 @@ class AsyncHistory(AsyncKeys):
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            timeout: The time limit in seconds for each page of entries. By default, the call uses the timeout that the
-                client was created with.
+            timeout: The time limit in seconds for each page of entries. The default is the client's timeout.
 
         Yields:
             One `HistoryEntry` per change.
@@ -83,8 +82,7 @@ class AsyncHistory(AsyncKeys):
             prefix: List the changes of the keys that start with this text. An empty prefix matches all keys.
             since: Leave out the changes before this time, which must have a time zone. It is compared with the store's
                 clock, in milliseconds. By default, all recorded changes are listed.
-            timeout: The time limit in seconds for each page of changes. By default, the call uses the timeout that the
-                client was created with.
+            timeout: The time limit in seconds for each page of changes. The default is the client's timeout.
 
         Yields:
             One `HistoryChange` per change.
@@ -117,8 +115,8 @@ class AsyncHistory(AsyncKeys):
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             version: The version to restore, given as a string, a `HistoryEntry`, or the result of a read or a write.
             if_match: The version that the key must have now, as for `put()`.
-            timeout: The time limit in seconds for reading the entry, and again for writing it. By default, the call
-                uses the timeout that the client was created with.
+            timeout: The time limit in seconds for reading the entry, and again for writing it. The default is the
+                client's timeout.
 
         Returns:
             The new version of the key, and how many replicas have stored it.
@@ -155,8 +153,7 @@ class AsyncHistory(AsyncKeys):
         Args:
             prefix: Plan for the keys that start with this text.
             to: The time to return to, with a time zone. It is compared with the store's clock, in milliseconds.
-            timeout: The time limit in seconds for each page of steps. By default, the call uses the timeout that the
-                client was created with.
+            timeout: The time limit in seconds for each page of steps. The default is the client's timeout.
 
         Yields:
             One `RollbackStep` per key whose state differs from its state at that time, or may differ from it.
@@ -199,8 +196,7 @@ class AsyncHistory(AsyncKeys):
 
         Args:
             prefix: Erase the history of the keys that start with this text. An empty prefix matches all keys.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Returns:
             The number of erased entries.

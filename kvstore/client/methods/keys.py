@@ -62,19 +62,16 @@ class AsyncKeys(AsyncAtomicOperations):
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             at_least: The oldest acceptable version of the key, given as a string or as the result of an earlier read or
-                write. At any consistency level, the read never returns a version older than `at_least`.
+                write. It applies at every consistency level.
             newer_than: A version of the key that you already have, given as a string or as the result of an earlier
-                read or write. The read returns None unless the key's version is newer than `newer_than`.
+                read or write. The read returns None unless the key has a newer one.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. After a read with a
                 fencing token, writes to the key with an older token of the same lock are rejected. Pass `fence` to a
-                read if you will write something based on the value while you hold the lock. A read with `fence`
-                requires the strong consistency level.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+                read if you will write something based on the value while you hold the lock. Such a read must be strong.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one at the others.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The value with its version and metadata, or None if the key does not exist.
@@ -106,12 +103,10 @@ class AsyncKeys(AsyncAtomicOperations):
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one at the others.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             True if the key exists.
@@ -142,32 +137,28 @@ class AsyncKeys(AsyncAtomicOperations):
     ) -> Written:
         """Write a value under a key, replacing any existing value.
 
-        A write with `if_match`, `create` or `keep_ttl` uses the strong consistency level, whatever the client's default
-        level is. A write with `fence` requires the strong consistency level.
+        A write with `if_match`, `create` or `keep_ttl` is strong, whatever the client's level is. One with `fence`
+        requires the strong level.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             value: The value, as bytes or as a str, which is stored as UTF-8. By default, a value can be at most 1 MiB.
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
-                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
-                exist. Without `if_match`, the write is unconditional.
+                string. With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist. Without
+                `if_match`, the write is unconditional.
             create: If True, write only if the key does not exist. `create` cannot be combined with `if_match`.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
-            content_type: The media type to store with the value. The default content type is
-                "application/octet-stream".
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
+            content_type: The media type to store with the value. The default is "application/octet-stream".
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
-                waits for one replica.
+                "all". The default is a majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The new version of the key, and how many replicas have stored it.
@@ -198,25 +189,21 @@ class AsyncKeys(AsyncAtomicOperations):
     ) -> Written:
         """Delete a key. Deleting a key that does not exist succeeds.
 
-        A delete with `if_match` uses the strong consistency level, whatever the client's default level is. A delete
-        with `fence` requires the strong consistency level.
+        A delete with `if_match` is strong, whatever the client's level is. One with `fence` requires the strong level.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
-                string as `if_match`. With `if_match=None` the key must not exist, and with `if_match="*"` the key must
-                exist. Without `if_match`, the write is unconditional.
+                string. With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist. Without
+                `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
-                waits for one replica.
+                "all". The default is a majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The version of the deletion, and how many replicas have stored it.
@@ -319,23 +306,20 @@ class AsyncKeys(AsyncAtomicOperations):
     ) -> Written:
         """Atomically write or delete a key if the key has the expected value or version.
 
-        `compare_and_set()` always uses the strong consistency level.
+        `compare_and_set()` is always strong.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            expected: The value or version that the key must have. If `expected` is bytes or a str, the key's current
-                value must equal it. If `expected` is the result of an earlier read or write, the key must still have
-                that version. If `expected` is None, the key must not exist.
+            expected: The value or version that the key must have. Bytes or a str must equal the current value, and the
+                result of a read or write must have the current version. None means that the key must not exist.
             value: The new value, as bytes or as a str. With `value=None`, the key is deleted.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
-            content_type: The media type to store with the value. The default content type is
-                "application/octet-stream".
+            content_type: The media type to store with the value. The default is "application/octet-stream".
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds, including retries. By default, the call uses the timeout that the client
-                was created with.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
             The new version of the key, and how many replicas have stored it.
@@ -382,25 +366,23 @@ class AsyncKeys(AsyncAtomicOperations):
         """Read a key, compute its new value with a function, and write the result without losing concurrent writes.
 
         If another client writes the key between the read and the write, `update()` reads the key again and recomputes
-        the new value. An update always uses the strong consistency level. Like `put()`, `update()` drops the key's old
-        TTL and content type by default.
+        the new value. An update is always strong. Like `put()`, `update()` drops the key's old TTL and content type by
+        default.
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            function: The update function, which receives the key's current `Value`, or None if the key does not exist.
-                The update function returns the new value, or None to leave the key unchanged. The update function runs
-                in the caller's thread and may run several times, so it should have no side effects.
+            function: A function that receives the key's current `Value`, or None if the key does not exist, and returns
+                the new value, or None to leave the key unchanged. It runs in the caller's thread and may run several
+                times, so it should have no side effects.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
             keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
                 ignored.
-            content_type: The media type to store with the value. The default content type is
-                "application/octet-stream".
+            content_type: The media type to store with the value. The default is "application/octet-stream".
             keep_content_type: If True and the key exists, the new value keeps the old value's content type, and
                 `content_type` is ignored.
-            timeout: The seconds after which the update stops retrying. Each individual read and write of the update
-                uses the client's default timeout.
+            timeout: The seconds after which the update stops retrying. Each read and write has the client's timeout.
 
         Returns:
             The new version of the key, or None if the function returned None.

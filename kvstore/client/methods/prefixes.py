@@ -54,10 +54,10 @@ class AsyncPrefixes(ClientBase):
 
         Args:
             prefix: List only the keys that start with this text. By default all keys are listed.
-            values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
+            values: If True, fetch the values too. Otherwise `Entry.value` is None.
             after: Continue after this key or common prefix, in the order of the listing, for example to resume an
                 earlier listing.
-            limit: The maximum number of entries to list. By default all matching keys are listed.
+            limit: The maximum number of entries to list. By default there is no limit.
             start: List only this key and higher keys, also if `reverse` is True.
             end: List only the keys below this key, also if `reverse` is True.
             reverse: If True, list the keys in descending order.
@@ -65,16 +65,14 @@ class AsyncPrefixes(ClientBase):
                 entry per common prefix, which ends with the delimiter and has `Entry.is_prefix` set.
             snapshot: If True, list the keys as they were at one moment, as in `list()`. The whole listing then arrives
                 as one page.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one at the others.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Returns:
-            A cursor over the pages of the listing. Await the cursor's `next_page()` to get each page as a tuple of
-                entries, until the cursor's `is_over` is True. A page may be empty even though more pages follow.
+            A cursor over the pages of the listing. Await its `next_page()` to get each page as a tuple of entries,
+            until its `is_over` is True. A page may be empty even though more pages follow.
         """
         if snapshot:
             snapshots.require_strong(consistency)
@@ -120,10 +118,10 @@ class AsyncPrefixes(ClientBase):
 
         Args:
             prefix: List only the keys that start with this text. By default all keys are listed.
-            values: If True, fetch the values too. By default a listing omits the values, and `Entry.value` is None.
+            values: If True, fetch the values too. Otherwise `Entry.value` is None.
             after: Continue after this key or common prefix, in the order of the listing, for example to resume an
                 earlier listing.
-            limit: The maximum number of entries to list. By default all matching keys are listed.
+            limit: The maximum number of entries to list. By default there is no limit.
             start: List only this key and higher keys, also if `reverse` is True.
             end: List only the keys below this key, also if `reverse` is True.
             reverse: If True, list the keys in descending order.
@@ -133,12 +131,10 @@ class AsyncPrefixes(ClientBase):
                 transaction completely or not at all, and every strong write that finished before the call. It is
                 strong whatever the client's default level. The client reads all entries before it yields the first,
                 and holds up to 256 MiB of them in memory.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one at the others.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Yields:
             One `Entry` per key, or per common prefix.
@@ -185,14 +181,12 @@ class AsyncPrefixes(ClientBase):
             prefix: Count only the keys that start with this text. By default all keys are counted.
             snapshot: If True, count the keys that existed at one moment, as in `list()`. By default the keys are
                 counted page by page, so a key that moves meanwhile may be counted twice or not at all.
-            progress: A function that is called after each page of keys with the number of keys counted so far. The
-                progress function must not block or call the client.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". By default, a strong request waits
-                for a majority of the replicas, and a weak or eventual request waits for one replica.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
+            progress: A function that is called after each page of keys with the number of keys counted so far. It must
+                not block or call the client.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one at the others.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Returns:
             The number of keys.
@@ -223,17 +217,14 @@ class AsyncPrefixes(ClientBase):
         Args:
             prefix: Delete the keys that start with this text.
             all: Must be True if `prefix` is empty, to confirm that every key should be deleted.
-            progress: A function that is called after each page with the number of keys deleted so far. The progress
-                function must not block or call the client.
-            consistency: The consistency level: "strong", "weak" or "eventual". By default, the call uses the client's
-                consistency level.
+            progress: A function that is called after each page with the number of keys deleted so far. It must not
+                block or call the client.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
             w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". By default, a strong request waits for a majority of the replicas, and a weak or eventual request
-                waits for one replica.
+                "all". The default is a majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
-            timeout: The time limit in seconds for each page of keys. By default, the call uses the timeout that the
-                client was created with.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Returns:
             The number of deleted keys.
@@ -241,8 +232,8 @@ class AsyncPrefixes(ClientBase):
         Raises:
             BadRequest: `prefix` is empty, and `all` is not True.
             NotApplied: The request was rejected or the store was unavailable, and no key was deleted.
-            OutcomeUnknown: Some keys may have been deleted, and others may remain. To delete the remaining keys, call
-                `delete_prefix()` again with the error's `idempotency_key`. If that is None, use a new key or no key.
+            OutcomeUnknown: Some keys may have been deleted, and others may remain. Repeat the call with the error's
+                `idempotency_key`. If that is None, use a new key or no key.
         """
         prefix = to_text("prefix", prefix)
         options = self._call_options(consistency, timeout, idempotency_key, w=w)

@@ -75,7 +75,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
     def is_connected(self) -> bool:
         """True if the watch is receiving changes.
 
-        `is_connected` is False during an outage, and after the watch has ended.
+        It is False during an outage, and after the watch has ended.
         """
         has_failed = self._reader is not None and self._reader.has_ended
         return self._has_begun and not self.is_closed and not has_failed and self._outage.duration_s is None
@@ -232,7 +232,7 @@ class Watch(Generic[Change_co, Existing_co]):
     def is_connected(self) -> bool:
         """True if the watch is receiving changes.
 
-        `is_connected` is False during an outage, and after the watch has ended.
+        It is False during an outage, and after the watch has ended.
         """
         return self._watch.is_connected
 

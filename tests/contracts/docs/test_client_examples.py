@@ -19,6 +19,7 @@ PAGE = ROOT / "docs/guides/python-client.md"
 LOCKS_PAGE = PAGE.with_name("locks.md")
 PAGES = (
     PAGE,
+    PAGE.with_name("local-file.md"),
     PAGE.with_name("transactions.md"),
     LOCKS_PAGE,
     PAGE.with_name("watch.md"),
@@ -60,7 +61,7 @@ def test_every_expected_section_has_a_python_example() -> None:
     topics = {heading for path in PAGES for heading, _, _ in python_blocks(path)}
     assert topics == {
         "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
-        "Use a local file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
+        "Open a file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
         "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
         "Require more replicas", "JSON values", "Register a key", "History from Python", "Change data at several sites",
     }  # fmt: skip

@@ -1,4 +1,4 @@
-"""The code blocks of docs/guides/production.md, and a shell that runs them."""
+"""The code blocks of docs/guides/production.md and of its variant for Compose, and a shell that runs them."""
 
 from __future__ import annotations
 
@@ -18,12 +18,14 @@ FIRST_STEPS = ("The command line", "The root token")
 APPLICATION = "A token for each application"
 RESTORE = "Restore a backup"
 ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", "Backups", "Renew the certificates")
+COMPOSE = "A production setup"
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
-    for section in re.split(r"^##+ ", (ROOT / "docs/guides/production.md").read_text("utf-8"), flags=re.MULTILINE)
+    for page in ("production.md", "containers.md")
+    for section in re.split(r"^##+ ", (ROOT / "docs/guides" / page).read_text("utf-8"), flags=re.MULTILINE)
     if "```sh" in section
 }
-"""The code blocks of each section of the guide that has commands, by its heading."""
+"""The code blocks of each section that has a shell script, by its heading."""
 _END_MARKER = "-- done --\n"
 
 

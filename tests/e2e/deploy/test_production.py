@@ -22,7 +22,7 @@ import pytest
 import yaml
 
 import kvstore
-from tests.e2e.deploy.production_guide import ADDRESSES, BLOCKS, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
+from tests.e2e.deploy.production_guide import ADDRESSES, BLOCKS, COMPOSE, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
 from tests.support.cluster_harness import clean_environment
 from tests.support.ports import BLOCK, PortBlock
 
@@ -54,7 +54,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 
 def test_every_section_of_the_guide_with_commands_is_tested() -> None:
-    assert list(BLOCKS) == [*FIRST_STEPS, *ON_MACHINES, EVERY_CORE, "Compose", RESTORE, PROXY]
+    assert list(BLOCKS) == [*FIRST_STEPS, *ON_MACHINES, EVERY_CORE, RESTORE, PROXY, COMPOSE]
 
 
 @pytest.mark.cluster

@@ -15,7 +15,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.deploy.production_guide import ADDRESSES, APPLICATION, BLOCKS, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
+from tests.e2e.deploy.production_guide import (
+    ADDRESSES,
+    APPLICATION,
+    BLOCKS,
+    COMPOSE,
+    FIRST_STEPS,
+    ON_MACHINES,
+    RESTORE,
+    Shell,
+)
 from tests.e2e.docker.compose import COMPOSE_COMMANDS, NODES, Compose, prometheus_image, run, succeeds
 from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.deployment_files import DEPLOY
@@ -209,7 +218,7 @@ def test_guide_works_with_compose(variant: str, clone: Path, tmp_path: Path) -> 
         "~/kvstore-keys": variables["KEYS"],
     }
     replacements |= {f":700{number}": ":" + compose.variables[f"N{number}_PORT"] for number in (1, 2, 3)}
-    start, back_up = BLOCKS["Compose"]
+    start, back_up = BLOCKS[COMPOSE]
     with ExitStack() as stack:
         stack.callback(compose.ports.release)
         stack.callback(compose.down)

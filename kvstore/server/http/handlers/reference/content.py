@@ -49,7 +49,7 @@ def reference_blocks(document: JsonObject) -> Iterator[Block]:
     yield (
         "Any node can serve a request for any key. You can run the examples in this order against a new cluster "
         "started with `kvstore dev`. Each example shows the status and the body of its response. `$TOKEN` stands for "
-        "the `token` field of the most recent response that had one. The section \"All requests\" explains the "
+        'the `token` field of the most recent response that had one. The section "All requests" explains the '
         "parameters that a route only names."
     )
     first_routes: dict[Row, str] = {}
