@@ -84,10 +84,12 @@ COMMON_ERRORS = ("VersionMismatch", "Fenced", "LockLost", "NotApplied", "Outcome
 """The errors that are described once, as `put()`, `get()` or `history()` describes them."""
 DEFERRAL = re.compile(r"[^.]*, as for `\w+\(\)`\.")
 """Matches a description that only refers to another method, such as "The time limit, as for `put()`."."""
-REPEATED_CHARACTERS_MAX = 70
+REPEATED_CHARACTERS_MAX = 50
 """A longer description of an argument is printed only once. A link would not be shorter than one of this length."""
 
 Member = griffe.Function | griffe.Attribute
+Item = tuple[str, object, str]
+"""The name, the type annotation and the description of an argument or a field."""
 
 
 def render_page() -> str:
@@ -107,7 +109,7 @@ def render_page() -> str:
 
 def _render_common_parts() -> Iterator[str]:
     yield "## Common arguments"
-    yield "If a method or an operation does not describe one of its arguments, that argument has this meaning:"
+    yield "An argument that is not described has this meaning, or in an operation that of the matching method:"
     types = _types(_client_method("get")) | _types(_client_method("put"))
     yield "\n".join(_render_item(name, types[name], text) for name, text in _common_arguments().items())
     yield "## Common errors"
@@ -177,9 +179,11 @@ def _render_members(owner: str, members: list[Member], described: dict[str, str]
         yield f"Shared with a class above: {', '.join(links)}."
     new = [member for member in members if member.path not in described]
     described.update((member.path, owner) for member in new)
-    attributes = [(member, _attribute_text(member)) for member in new if member.is_attribute]
-    if own := [(member, text) for member, text in attributes if not _is_common_argument(member.name, text)]:
-        yield "\n".join(_render_item(member.name, member.annotation, text) for member, text in own)
+    attributes = [(item.name, item.annotation, _attribute_text(item)) for item in new if item.is_attribute]
+    if owner in STEPS:  # The fields of an operation are the arguments of the matching method.
+        yield from _render_arguments(owner, attributes, described)
+    elif attributes:
+        yield "\n".join(_render_item(*attribute) for attribute in attributes)
     for method in sorted((member for member in new if member.is_function), key=lambda member: member.name):
         yield from _render_method(owner, method, described)
 
@@ -242,7 +246,9 @@ def _render_function(title: str, function: griffe.Function, described: dict[str,
             case "text":
                 yield from _paragraphs(section.value)
             case "parameters":
-                yield from _render_arguments(title, function, described)
+                types = _types(function)
+                arguments = [(name, types[name], text) for name, text in _arguments(function).items()]
+                yield from _render_arguments(title, arguments, described)
             case "returns" | "yields" as kind:
                 yield f"{kind.capitalize()}: {_unwrap(section.value[0].description)}"
             case "raises":
@@ -251,15 +257,14 @@ def _render_function(title: str, function: griffe.Function, described: dict[str,
                 raise ValueError(f"The docstring of {function.path} has an unsupported section: {kind}")
 
 
-def _render_arguments(title: str, function: griffe.Function, described: dict[str, str]) -> Iterator[str]:
-    """List the arguments of a function, except for the common ones. Link to a description that is already there."""
-    types = _types(function)
+def _render_arguments(title: str, arguments: list[Item], described: dict[str, str]) -> Iterator[str]:
+    """List the arguments that are not common ones. Link to a description that is already on the page."""
     items = []
     repeated: dict[str, list[str]] = {}
-    for name, text in _arguments(function).items():
+    for name, annotation, text in arguments:
         if _is_common_argument(name, text):
             continue
-        item = _render_item(name, types[name], text)
+        item = _render_item(name, annotation, text)
         if len(text) > REPEATED_CHARACTERS_MAX and (first := described.setdefault(item, title)) != title:
             repeated.setdefault(first, []).append(f"**`{name}`**")
         else:

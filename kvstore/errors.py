@@ -326,7 +326,7 @@ class ReadFailed(KvstoreError):
 
 
 class ReadTimedOut(ReadFailed):
-    """A read timed out, because too few replicas responded in time. The read can safely be retried."""
+    """A read timed out, because too few replicas responded in time."""
 
     code = "timeout"
 

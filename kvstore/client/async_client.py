@@ -56,8 +56,8 @@ HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
 class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     """An asynchronous client for a cluster, a local file or etcd.
 
-    Create the client with `connect_async()` or `open_async()`. Close the client with `close()`, or use it in an `async
-    with` block. An `AsyncClient` can be used on only one event loop at a time.
+    Create it with `connect_async()` or `open_async()`, and close it with `close()`, or use it in an `async with` block.
+    An `AsyncClient` can be used on only one event loop at a time.
 
     Each call has one timeout, which covers all retries and failovers to other nodes. A failed call raises a
     `KvstoreError`, whose class tells whether the data may have changed.
@@ -263,8 +263,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     ) -> AsyncLock:
         """Create an object for a distributed lock. No request is sent until the lock is acquired.
 
-        Use the lock object as a context manager, or call its `acquire()` and `release()`. Create a separate lock object
-        for each thread or task. The lock is not reentrant.
+        Use it in a `with` block, or call its `acquire()` and `release()`. Create a separate lock object for each thread
+        or task. The lock is not reentrant.
 
         Args:
             name: The name of the lock, 1 to 256 bytes of UTF-8 without NUL.
@@ -322,7 +322,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
     async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: Duration | None = None) -> Decision:
         """Propose a candidate in a vote, which is a one-time decision between clients.
 
-        The first candidate that is proposed in a vote wins permanently, and every caller gets that same winner.
+        The first candidate wins permanently, and every caller gets that same winner.
 
         Args:
             name: The name of the vote, 1 to 256 bytes of UTF-8 without NUL. Use a new name for each decision.
@@ -338,8 +338,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             TypeError: `value` is not serializable as JSON.
             TooLarge: `value` exceeds the size limit.
             NotApplied: The proposal was rejected or the store was unavailable, and no candidate was proposed.
-            OutcomeUnknown: The proposed candidate may or may not have won the vote. It is safe to call `vote()` again
-                to learn the winner.
+            OutcomeUnknown: The candidate may or may not have won. Repeat the call to learn the winner.
         """
         name = to_text("a vote's name", name)
         candidate = to_owner("a candidate", candidate)

@@ -30,8 +30,8 @@ def connect(
 ) -> Client:
     """Create a client for a kvstore cluster, for etcd or for a local file.
 
-    The client does not connect until its first request. Close the client with `close()`, or use it in a `with` block.
-    `async with kvstore.connect(...) as client` gives an `AsyncClient` instead of a `Client`.
+    The client does not connect until its first request. `async with kvstore.connect(...) as client` gives an
+    `AsyncClient` instead of a `Client`.
 
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
@@ -93,8 +93,7 @@ def connect_async(
 ) -> AsyncClient:
     """Create an asynchronous client for a kvstore cluster, for etcd or for a local file.
 
-    The client does not connect until its first request. Close the client with `close()`, or use it in an `async with`
-    block.
+    The client does not connect until its first request.
 
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form

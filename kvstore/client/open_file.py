@@ -22,8 +22,8 @@ def open(
 ) -> Client:
     """Create a client that stores its data in a local file, without a server.
 
-    Any number of processes on this host can use the file at the same time. Close the client with `close()`, or use it
-    in a `with` block. `async with kvstore.open(...) as db` gives an `AsyncClient` instead of a `Client`.
+    Any number of processes on this host can use the file at the same time. `async with kvstore.open(...) as db` gives
+    an `AsyncClient` instead of a `Client`.
 
     Args:
         path: The path of the database file. The first call on the client creates the file if it does not exist.
@@ -42,8 +42,7 @@ def open_async(
 ) -> AsyncClient:
     """Create an asynchronous client that stores its data in a local file, without a server.
 
-    Any number of processes on this host can use the file at the same time. Close the client with `close()`, or use it
-    in an `async with` block.
+    Any number of processes on this host can use the file at the same time.
 
     Args:
         path: The path of the database file. The first call on the client creates the file if it does not exist.

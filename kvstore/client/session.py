@@ -14,8 +14,7 @@ class AsyncSession(AsyncKeys):
     """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
 
     A read through the session never returns an older version of a key than the session has already written or read.
-    Create a session with the client's `session()` method. A session has the same single-key methods and `txn()` as its
-    client, and works until the client is closed.
+    Create a session with the client's `session()` method. It works until the client is closed.
     """
 
     def __init__(self, opened: StoreOpener, consistency: Consistency | None, header: str | None) -> None:

@@ -49,7 +49,7 @@ class HistoryEntry(msgspec.Struct, frozen=True):
         """Decode the value as JSON.
 
         Args:
-            type: The type to check the data against and convert it to, as for `get_json()`.
+            type: The type of the result, as for `get_json()`.
 
         Returns:
             The decoded data.

@@ -64,7 +64,7 @@ class Incr(msgspec.Struct, frozen=True):
     max: int | None = None
     """The highest value that the counter may reach. Going above `max` fails with `OutOfRange`."""
     ttl: Duration | None = None
-    """The time until the key expires, if this operation creates the key."""
+    """The time until the key expires, as for `incr()`."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     """The version that the key must have, as for `put()`."""
     fence: Fence | Fencing | None = None
@@ -79,9 +79,9 @@ class Append(msgspec.Struct, frozen=True):
     value: Data
     """The data to append, as bytes or as a str, which is stored as UTF-8."""
     ttl: Duration | None = None
-    """The time until the key expires, if this operation creates the key."""
+    """The time until the key expires, as for `append()`."""
     content_type: str | None = None
-    """The media type of the value, if this operation creates the key."""
+    """The media type of the value, as for `append()`."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     """The version that the key must have, as for `put()`."""
     fence: Fence | Fencing | None = None

@@ -62,7 +62,7 @@ class Value(msgspec.Struct, frozen=True):
         """Decode the value as JSON.
 
         Args:
-            type: The type to check the data against and convert it to, as for `get_json()`.
+            type: The type of the result, as for `get_json()`.
 
         Returns:
             The decoded data.
@@ -124,7 +124,7 @@ class Entry(msgspec.Struct, frozen=True):
         """Decode the value as JSON.
 
         Args:
-            type: The type to check the data against and convert it to, as for `get_json()`.
+            type: The type of the result, as for `get_json()`.
 
         Returns:
             The decoded data.

@@ -29,7 +29,7 @@ class AsyncLock(AsyncLeaseHolder):
         It is higher than those of all earlier holders.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
         """
         return self.fenced.fence
 
@@ -118,7 +118,7 @@ class AsyncElection(AsyncLeaseHolder):
         await self.give_back()
 
     async def leader(self) -> Leader | None:
-        """Look up the current leader of the election. A client can call `leader()` without being a candidate.
+        """Look up the current leader of the election. The caller need not be a candidate.
 
         Returns:
             The leader and its term, or None if there is no leader.

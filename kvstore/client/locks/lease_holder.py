@@ -135,7 +135,7 @@ class AsyncLeaseHolder:
         """The lock's name and fencing token as a `Fence`, which can be passed as `fence=` in any process.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
         """
         return Fence(self.name, self._require_held().lease.fence)
 
@@ -146,7 +146,7 @@ class AsyncLeaseHolder:
         It is not the fencing token.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
         """
         return self._require_held().lease.token
 
@@ -154,7 +154,7 @@ class AsyncLeaseHolder:
         """Raise an error unless this lock object still holds the lock. `check()` sends no request to the store.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
         """
         self._require_held()
 
@@ -164,7 +164,7 @@ class AsyncLeaseHolder:
         This is rarely needed, because the client renews the lease in the background.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
             KvstoreError: The renewal failed, for example because the store is unavailable. The lock then stays held
                 until its current lease expires.
         """

@@ -43,7 +43,7 @@ class LeaseHolder:
         """The lock's name and fencing token as a `Fence`, which can be passed as `fence=` in any process.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
         """
         return self._holder.fenced
 
@@ -54,7 +54,7 @@ class LeaseHolder:
         It is not the fencing token.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
         """
         return self._holder.token
 
@@ -62,7 +62,7 @@ class LeaseHolder:
         """Raise an error unless this lock object still holds the lock. `check()` sends no request to the store.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
         """
         self._holder.check()
 
@@ -72,7 +72,7 @@ class LeaseHolder:
         This is rarely needed, because the client renews the lease in the background.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
             KvstoreError: The renewal failed, for example because the store is unavailable. The lock then stays held
                 until its current lease expires.
         """
@@ -125,7 +125,7 @@ class Lock(LeaseHolder):
         It is higher than those of all earlier holders.
 
         Raises:
-            LockLost: This lock object does not hold the lock, or has lost it.
+            LockLost: This object does not hold the lock.
         """
         return self.fenced.fence
 
@@ -211,7 +211,7 @@ class Election(LeaseHolder):
         self._release()
 
     def leader(self) -> Leader | None:
-        """Look up the current leader of the election. A client can call `leader()` without being a candidate.
+        """Look up the current leader of the election. The caller need not be a candidate.
 
         Returns:
             The leader and its term, or None if there is no leader.

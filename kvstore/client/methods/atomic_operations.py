@@ -83,8 +83,8 @@ class AsyncAtomicOperations(ClientBase):
                 token is rejected if a later holder of the same lock has already used the key.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is "strong", whatever the
                 client's level is. A call with `idempotency_key` is always strong.
-            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". A
-                strong write waits for at least a majority of the replicas, and a weak one for exactly one node.
+            w: How many replicas must have the write on disk: a number, "quorum" or "all". A strong write waits for at
+                least a majority of the replicas, and a weak one for exactly one node.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
@@ -136,8 +136,8 @@ class AsyncAtomicOperations(ClientBase):
                 token is rejected if a later holder of the same lock has already used the key.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is "strong", whatever the
                 client's level is. A call with `idempotency_key` is always strong.
-            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". A
-                strong write waits for at least a majority of the replicas, and a weak one for exactly one node.
+            w: How many replicas must have the write on disk: a number, "quorum" or "all". A strong write waits for at
+                least a majority of the replicas, and a weak one for exactly one node.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
@@ -182,8 +182,8 @@ class AsyncAtomicOperations(ClientBase):
                 `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                default and the minimum is a majority.
+            w: How many replicas must have the write on disk: a number, "quorum" or "all". The default and the minimum
+                is a majority.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
@@ -222,8 +222,8 @@ class AsyncAtomicOperations(ClientBase):
             The value with its new version and expiry, or None if the key does not exist.
 
         Raises:
-            KvstoreError: The call failed, as for `touch()` or `get()`. The TTL may have been set although the call
-                failed. It is safe to call `get_and_touch()` again.
+            KvstoreError: The call failed, as for `touch()` or `get()`. The TTL may still have been set, and it is safe
+                to repeat the call.
         """
         # Concurrent transactions on one key conflict, whereas concurrent touches share a round. A transaction is
         # therefore used only if the read shows that another client has changed the expiry after the touch.
@@ -270,8 +270,8 @@ class AsyncAtomicOperations(ClientBase):
                 `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                default and the minimum is a majority.
+            w: How many replicas must have the write on disk: a number, "quorum" or "all". The default and the minimum
+                is a majority.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
@@ -328,8 +328,8 @@ class AsyncAtomicOperations(ClientBase):
         Args:
             operations: The operations, each of which sees the effects of those before it.
             compare: The conditions that must all hold for the transaction to be applied.
-            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
-                default and the minimum is a majority.
+            w: How many replicas must have the write on disk: a number, "quorum" or "all". The default and the minimum
+                is a majority.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
@@ -339,8 +339,7 @@ class AsyncAtomicOperations(ClientBase):
 
         Raises:
             ConditionFailed: A comparison does not hold, or an operation failed, such as a `Touch` of a key that does
-                not exist. The transaction wrote nothing, and the error's `key` attribute says which key caused the
-                failure.
+                not exist. Nothing was written, and the error's `key` names the cause.
             TooLarge: The transaction exceeds a size limit.
             NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.

@@ -74,14 +74,13 @@ class AsyncBatches(ClientBase):
         Operations on the same key take effect in the order given. One that fails does not affect the others.
 
         Args:
-            operations: Up to 1,000 `Get`, `Put`, `Delete`, `Incr` and `Append` objects, with at most 16 MiB of values
-                in total.
+            operations: Up to 1,000 operations, with at most 16 MiB of values in total.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level, but a
                 batch with an `Incr` or an `Append` is strong.
             r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
                 strong level, and one at the others.
-            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". The default is a majority at the strong level, and one at the others.
+            w: How many replicas must have the write on disk: a number, "one", "quorum" or "all". The default is a
+                majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
@@ -132,7 +131,7 @@ class AsyncBatches(ClientBase):
             The values by key, in the order of `keys`. A key that does not exist is left out.
 
         Raises:
-            KvstoreError: A key could not be read. The call raises the error that `get()` would raise for that key.
+            KvstoreError: A key could not be read. The error is that of `get()`.
         """
         wanted = distinct_keys(keys)
         found: dict[str, Value] = {}

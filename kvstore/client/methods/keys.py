@@ -79,7 +79,7 @@ class AsyncKeys(AsyncAtomicOperations):
         Raises:
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
-            VersionLost: The store no longer has the version that `at_least` or the session requires.
+            VersionLost: The store has lost the version that `at_least` or the session requires.
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
@@ -154,8 +154,8 @@ class AsyncKeys(AsyncAtomicOperations):
                 ignored.
             content_type: The media type to store with the value. The default is "application/octet-stream".
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". The default is a majority at the strong level, and one at the others.
+            w: How many replicas must have the write on disk: a number, "one", "quorum" or "all". The default is a
+                majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
@@ -199,8 +199,8 @@ class AsyncKeys(AsyncAtomicOperations):
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". The default is a majority at the strong level, and one at the others.
+            w: How many replicas must have the write on disk: a number, "one", "quorum" or "all". The default is a
+                majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.

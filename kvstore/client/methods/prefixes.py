@@ -220,8 +220,8 @@ class AsyncPrefixes(ClientBase):
             progress: A function that is called after each page with the number of keys deleted so far. It must not
                 block or call the client.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
-                "all". The default is a majority at the strong level, and one at the others.
+            w: How many replicas must have the write on disk: a number, "one", "quorum" or "all". The default is a
+                majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds for each page of keys. The default is the client's timeout.

@@ -195,8 +195,7 @@ class Session(SyncKeys):
     """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
 
     A read through the session never returns an older version of a key than the session has already written or read.
-    Create a session with the client's `session()` method. A session has the same single-key methods and `txn()` as its
-    client, and works until the client is closed.
+    Create a session with the client's `session()` method. It works until the client is closed.
     """
 
     def __init__(self, client: Client, session: AsyncSession) -> None:
@@ -219,9 +218,9 @@ class Session(SyncKeys):
 class Client(SyncKeys):
     """A synchronous client for a cluster, a local file or etcd.
 
-    Create the client with `connect()` or `open()`. Close the client with `close()`, or use it in a `with` block.
-    Entering a `Client` with `async with` gives an `AsyncClient` instead. Any number of threads can share one client. A
-    client can be created and used before the process forks, and each child process then opens its own connections.
+    Create it with `connect()` or `open()`, and close it with `close()`, or use it in a `with` block. Entering a
+    `Client` with `async with` gives an `AsyncClient` instead. Any number of threads can share one client. A client can
+    be created and used before the process forks, and each child process then opens its own connections.
 
     Each call has one timeout, which covers all retries and failovers to other nodes. A failed call raises a
     `KvstoreError`, whose class tells whether the data may have changed.

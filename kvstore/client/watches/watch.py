@@ -35,9 +35,9 @@ else:
 class AsyncWatch(Generic[Change_co, Existing_co]):
     """A stream of changes to one key or to the keys with a prefix, created by `AsyncClient.watch()`.
 
-    Read the watch's events with `async for`. An asynchronous watch starts when it is awaited, entered with `async
-    with`, or first read. It is safe to cancel a wait for the watch's next event. An asynchronous watch reads ahead in a
-    background task, so it notices an outage even while your code is not waiting for an event.
+    Read its events with `async for`. It starts when it is awaited, entered with `async with`, or first read. It is safe
+    to cancel a wait for its next event. It reads ahead in a background task, so it notices an outage even while your
+    code is not waiting for an event.
     """
 
     def __init__(
@@ -89,8 +89,8 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
     def has_initial_state(self) -> bool:
         """True once the watch has returned an event for every key that existed when it started.
 
-        In a loop over the events, `has_initial_state` is already True at the last of these events. If no key exists,
-        it becomes True during `next()` or `initial_events()`. For a watch without `initial=True`, it is always True.
+        In a loop, it is already True at the last of these events. If no key exists, it becomes True during `next()` or
+        `initial_events()`. For a watch without `initial=True`, it is always True.
         """
         return self._is_past_initial or (self._is_initial_fetched and not self.ready)
 
@@ -131,7 +131,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
     async def initial_events(self) -> Sequence[Existing_co]:
         """Wait until the initial state is complete, and return its `put` events that have not been read yet.
 
-        The watch then continues with the changes. The watch must have been created with `initial=True`.
+        The watch then continues with the changes.
 
         Returns:
             One event for each existing key, or an empty list if no key exists.
@@ -214,8 +214,8 @@ def _stop_reading(reader: ReadAhead, pid: int) -> None:
 class Watch(Generic[Change_co, Existing_co]):
     """A stream of changes to one key or to the keys with a prefix, created by `Client.watch()`.
 
-    Read the watch's events with a `for` loop. The watch has already started when `Client.watch()` returns. Close the
-    watch with `close()` from any thread, or use it in a `with` block.
+    Read its events with a `for` loop. It has already started when `Client.watch()` returns. Close it with `close()`
+    from any thread, or use it in a `with` block.
     """
 
     def __init__(self, run: RunOnLoop, watch: AsyncWatch[Change_co, Existing_co]) -> None:
@@ -245,15 +245,15 @@ class Watch(Generic[Change_co, Existing_co]):
     def has_initial_state(self) -> bool:
         """True once the watch has returned an event for every key that existed when it started.
 
-        In a loop over the events, `has_initial_state` is already True at the last of these events. If no key exists,
-        it becomes True during `next()` or `initial_events()`. For a watch without `initial=True`, it is always True.
+        In a loop, it is already True at the last of these events. If no key exists, it becomes True during `next()` or
+        `initial_events()`. For a watch without `initial=True`, it is always True.
         """
         return self._watch.has_initial_state
 
     def initial_events(self) -> Sequence[Existing_co]:
         """Wait until the initial state is complete, and return its `put` events that have not been read yet.
 
-        The watch then continues with the changes. The watch must have been created with `initial=True`.
+        The watch then continues with the changes.
 
         Returns:
             One event for each existing key, or an empty list if no key exists.

@@ -9,7 +9,7 @@ from kvstore.server.http.handlers.reference.document import JsonObject
 
 COMMON_PARAMETERS = ("consistency", "r", "w", "timeout", "Idempotency-Key", "idempotency")
 """The parameters that many routes accept. The page explains them once instead of under each route."""
-REPEATED_CHARACTERS_MAX = 70
+REPEATED_CHARACTERS_MAX = 40
 """A longer description appears under only one route. A reference to that route would not shorten one of this length."""
 Row = tuple[str, str, str]
 """The name, the location and the description of a parameter."""
