@@ -32,6 +32,8 @@ A class such as `Client` has an asynchronous counterpart such as `AsyncClient`, 
 A method marked *(awaitable)* must be awaited on the asynchronous class. Use `async with` and `async for` there too.
 """
 STEPS = [spec.step.__name__ for spec in OPERATIONS.values()]
+CONSTRUCTED = (*STEPS, "Compare", "Fence")
+"""The classes that applications construct. The fields of the others need no signature beside their list."""
 SECTIONS = {
     "Creating a client": ("connect", "connect_async", "open", "open_async"),
     "Clients and sessions": ("Client", "Session"),
@@ -160,7 +162,7 @@ def _render_class(name: str, source: griffe.Class, described: dict[str, str]) ->
         base = cls.__base__.__name__
         yield f"Subclass of {_link(base) if base in kvstore.__all__ else f'`{base}`'}. Code: `{cls.code}`."
         members = {key: member for key, member in members.items() if member.docstring and key in source.members}
-    elif hasattr(cls, "__struct_fields__"):
+    elif name in CONSTRUCTED:
         yield _code(_signature_text(f"kvstore.{name}", [_field(members[key]) for key in cls.__struct_fields__]))
     yield from _render_docstring(source)
     if async_cls is not cls:
