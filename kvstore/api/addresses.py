@@ -38,23 +38,12 @@ _QUOTES_AND_BOM = "\"'\ufeff"
 """Characters that a settings file can leave around a value: quotes and the byte order mark."""
 _PADDING = " \t\r\n\"'\ufeff"
 _FILE = re.compile(r"file:(?!\d+(,|;|$))", re.IGNORECASE)  # "file:7001" is a host named file, with a port.
+_PORT_SUFFIX = re.compile(r":[0-9]{0,5}\Z")
 _ENGINE = re.compile(r"(?!https?:)[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 
 
 class InvalidSyntax(ValueError):
     """A part of an address is invalid. The message is a clause that says what valid input looks like."""
-
-    def __init__(self, expected: str, example: str = "") -> None:
-        super().__init__(expected, example)
-        self.expected = expected
-        self.example = example
-
-    def __str__(self) -> str:
-        return f"{self.expected}, such as {self.example}" if self.example else self.expected
-
-
-class InvalidEndpoint(ValueError):
-    """An address that was given to a client is invalid or missing. The message is a full sentence."""
 
     def __init__(self, problem: str, example: str = "") -> None:
         super().__init__(problem, example)
@@ -67,7 +56,14 @@ class InvalidEndpoint(ValueError):
         """A valid address of a kvstore node, or an empty string if an example would not help."""
 
     def __str__(self) -> str:
-        return f"{self.problem}, such as {self.example}." if self.example else f"{self.problem}."
+        return f"{self.problem}, such as {self.example}" if self.example else self.problem
+
+
+class InvalidEndpoint(InvalidSyntax):
+    """An address that was given to a client is invalid or missing. The message is a full sentence."""
+
+    def __str__(self) -> str:
+        return f"{super().__str__()}."
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +233,7 @@ def _parse_endpoint(text: str, scheme: str) -> str:
         return f"{scheme.lower()}://{user}{at}{_parse_authority(authority)}"
     except InvalidSyntax as error:
         redacted = re.sub(r"(?<=[?#]).+", "...", text.replace(f"{user}{at}", "", 1))  # A query may contain a token.
-        raise InvalidEndpoint(f"Invalid address {redacted!r}: {error.expected}", error.example) from None
+        raise InvalidEndpoint(f"Invalid address {redacted!r}: {error.problem}", error.example) from None
 
 
 def without_user(endpoint: str) -> str:
@@ -279,18 +275,10 @@ def parse_host(text: str) -> str:
 
 def host_name(host: str) -> str | None:
     """Return the lowercase name or address in a Host header, without port or brackets, or None if it is malformed."""
-    name, colon, port = host.rpartition(":")
-    if not colon or host.endswith("]"):  # There is no port. Any colons belong to an IPv6 address.
-        name = host
-        port = ""
     try:
-        return parse_host(name).removesuffix(".") if _is_port(port) else None
+        return parse_host(_PORT_SUFFIX.sub("", host)).removesuffix(".")
     except ValueError:
         return None
-
-
-def _is_port(text: str) -> bool:
-    return text == "" or (text.isascii() and text.isdigit() and len(text) <= 5)
 
 
 def is_ip_address(name: str) -> bool:
@@ -307,9 +295,8 @@ def parse_members(text: str) -> tuple[MemberAddress, ...]:
     members = tuple(_parse_member(part.strip()) for part in re.split("[,;]", text.removesuffix(";")))
     for field, values in (("name", [m.name for m in members]), ("address", [str(m.peer) for m in members])):
         for duplicate in sorted({value for value in values if values.count(value) > 1}):
-            raise ValueError(
-                f"the member list must have each {field} once, but {duplicate} appears {values.count(duplicate)} times"
-            )
+            count = values.count(duplicate)
+            raise ValueError(f"the member list must have each {field} once, but {duplicate} appears {count} times")
     return members
 
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import suppress
 from decimal import Decimal
 from pathlib import Path
 
@@ -70,10 +71,9 @@ def size(lowest: int, highest: int) -> Callable[[str], int]:
             count = Decimal(found[1]) * _BYTES[found[2]]
             if count == int(count) and lowest <= count <= highest:
                 return int(count)
-        examples = [example for example, count in _BYTES_EXAMPLES.items() if lowest <= count <= highest][:3]
-        raise ValueError(
-            f"the value must be a size from {lowest} to {highest} bytes, such as {_join_with_or(examples)}"
-        )
+        *others, last = [example for example, count in _BYTES_EXAMPLES.items() if lowest <= count <= highest][:3]
+        examples = f"{', '.join(others)} or {last}"
+        raise ValueError(f"the value must be a size from {lowest} to {highest} bytes, such as {examples}")
 
     return parse
 
@@ -84,16 +84,11 @@ def seconds(lowest: float, highest: float) -> Callable[[str], float]:
     def parse(text: str) -> float:
         number = text.lower().rstrip("mshd").rstrip()
         unit = ({"": 1.0} | UNIT_SECONDS).get(text.lower()[len(number) :].strip(), math.nan)
-        try:
-            found = float(number) * unit if text.isascii() else math.nan
-        except ValueError:
-            found = math.nan
-        if lowest <= found <= highest:
-            return found
-        raise ValueError(
-            f"the value must be a number of seconds from {lowest:g} to {highest:g}, "
-            f"such as 2 or {0.5 if lowest <= 0.5 else 2.5}"
-        )
+        with suppress(ValueError):
+            if text.isascii() and lowest <= (found := float(number) * unit) <= highest:
+                return found
+        examples = f"2 or {0.5 if lowest <= 0.5 else 2.5}"
+        raise ValueError(f"the value must be a number of seconds from {lowest:g} to {highest:g}, such as {examples}")
 
     return parse
 
@@ -161,7 +156,3 @@ def secret(text: str) -> bytes:
             f"the secret file must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes in it, the same on every node"
         )
     return content.strip()
-
-
-def _join_with_or(examples: Sequence[str]) -> str:
-    return f"{', '.join(examples[:-1])} or {examples[-1]}"
