@@ -7,7 +7,7 @@ This module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, assert_never
 
 import msgspec
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api import limits, size_limits, validation
 from kvstore.api.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
-from kvstore.api.idempotency import legacy_messages
+from kvstore.api.idempotency import fingerprints, legacy_messages
 from kvstore.api.operations import Operands, spec_of, spec_of_action
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.cluster.model import operations as edits
@@ -25,7 +25,7 @@ from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import vote
-from kvstore.cluster.model.locks.state import LockState
+from kvstore.cluster.model.locks.state import LockGrant, LockState
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, InvalidFence
 from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
@@ -72,13 +72,8 @@ def validate_batch(
     Raise TooLarge if the batch as a whole has too many operations or too many bytes of values.
     """
     validation.operations(len(operations))
-    size_limits.check_sent(
-        sum(
-            len(to_bytes(operation.value))
-            for operation in operations
-            if isinstance(operation, values.Put | values.Append)
-        )
-    )
+    sent = (operation.value for operation in operations if isinstance(operation, values.Put | values.Append))
+    size_limits.check_sent(sum(len(to_bytes(value)) for value in sent))
     items: list[BatchItem] = []
     for operation in operations:
         try:
@@ -109,16 +104,14 @@ def _to_edit(step: values.Compare | values.TxnStep, level: Level) -> edits.Atomi
     if isinstance(step, values.Get):
         return edits.AtomicOperation(edits.GetAction(), fence=_parse_fence(step.fence, level, "read"))
     if isinstance(step, values.Compare):
-        return edits.AtomicOperation(
-            None, parse_condition(step.version), None if step.value is None else to_bytes(step.value)
-        )
+        equals = None if step.value is None else to_bytes(step.value)
+        return edits.AtomicOperation(None, parse_condition(step.version), equals)
     fence = _parse_fence(step.fence, level, "written")
     ttl_s = ttl_seconds(step)
     ttl_ms = 0 if ttl_s is None else validation.ttl_ms(ttl_s * 1000)
     action = _to_action(step)
-    return edits.AtomicOperation(
-        action, validation.condition(parse_condition(step.if_match), level), None, fence, ttl_ms
-    )
+    condition = validation.condition(parse_condition(step.if_match), level)
+    return edits.AtomicOperation(action, condition, None, fence, ttl_ms)
 
 
 def _to_action(step: values.TxnStep) -> edits.Action:
@@ -197,41 +190,31 @@ def evaluate(
     If a comparison or an operation fails, the only result is its error, and there are no records to write. `check` is
     called with each operation that changes a record, and that record, even if a later operation replaces it.
     """
-    if len(operations) == 1 and isinstance(action := operations[0].edit.action, edits.SetAction):
-        key, edit, location = operations[0]
-        base = view.record(key) or _ABSENT
-        if base.value is None and action.value is not None:  # Creating a key cannot exceed a transaction's limits.
-            result, record = evaluate_operation(key, edit, base, view, "written")
-            if isinstance(result, KvstoreError):
-                return [_with_location(result, location)], {}
-            if check is not None and record is not None:
-                check(operations[0], record)
-            return [result], {} if record is None else {key: record}
     cached: dict[bytes, Record] = {}
     cached_bytes = 0
 
-    def stored(key: bytes) -> Record:
+    def stored_size(key: bytes) -> int:
         nonlocal cached_bytes
-        record = cached.get(key)
-        if record is None:
-            record = view.record(key) or _ABSENT
-            if cached_bytes < _CACHED_BYTES_MAX:
-                cached[key] = record
-                cached_bytes += len(record.value or b"")
-        return record
+        record = view.record(key) or _ABSENT
+        size = len(record.value or b"")
+        if cached_bytes < _CACHED_BYTES_MAX:
+            cached[key] = record
+            cached_bytes += size
+        return size
 
-    checked = size_limits.check_transaction(
-        (operation[:2] for operation in operations), lambda key: len(stored(key).value or b"")
-    )
-    if isinstance(checked, edits.OperationFailed):
-        _, edit, location = operations[checked.index]
-        return [_with_location(operation_error(edit, checked.reason), location)], {}
+    first = operations[0].edit.action
+    if len(operations) > 1 or not isinstance(first, edits.SetAction) or first.returns_old:  # One put always fits.
+        checked = size_limits.check_transaction((operation[:2] for operation in operations), stored_size)
+        if isinstance(checked, edits.OperationFailed):
+            _, edit, location = operations[checked.index]
+            return [_with_location(operation_error(edit, checked.reason), location)], {}
     changed: dict[bytes, Record] = {}
     results = []
     verb = outcome_verb(operation.edit for operation in operations)
     for operation in operations:
         key, edit, location = operation
-        result, record = evaluate_operation(key, edit, changed.get(key) or stored(key), view, verb)
+        base = changed.get(key) or cached.get(key) or view.record(key)
+        result, record = evaluate_operation(key, edit, base, view, verb)
         if isinstance(result, KvstoreError):
             return [_with_location(result, location)], {}
         if record is not None:
@@ -299,6 +282,13 @@ def _with_location(error: KvstoreError, location: dict[str, Any]) -> KvstoreErro
     return error
 
 
+def describe_lock(name: str, state: LockState, left_s: Mapping[LockGrant, float], waiters: int) -> values.LockInfo:
+    """Describe a held lock. `left_s` has the remaining time of the lease of each holder."""
+    holders = tuple(values.Holder(grant.owner, grant.fence, grant.ttl_ms / 1000, left_s[grant]) for grant in left_s)
+    first = holders[0]
+    return values.LockInfo(name, first.owner, state.fence, first.ttl, first.expires_in, waiters, state.permits, holders)
+
+
 def vote_result(name: str, decision: vote.VoteDecision, is_new: bool) -> values.Decision:
     """Convert the stored decision of a vote to the type that the client returns."""
     winner = decision.winner
@@ -306,7 +296,12 @@ def vote_result(name: str, decision: vote.VoteDecision, is_new: bool) -> values.
     return values.Decision(name, winner.candidate, msgspec.json.decode(winner.value), is_new, decided_at)
 
 
-# -- results in idempotency records ------------------------------------------------------------------------------------
+# -- idempotency records -----------------------------------------------------------------------------------------------
+
+
+def fingerprint(operations: Sequence[ValidatedOp]) -> bytes:
+    """Return the hash that identifies a retry of a single write or a transaction."""
+    return fingerprints.atomic_write_fingerprint(operation[:2] for operation in operations)
 
 
 def pack_result(result: object) -> object:

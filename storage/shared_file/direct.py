@@ -154,9 +154,7 @@ class DirectReader:
             self._disconnect()
             raise DirectReadDeclined
         if (locked := self._locked) is None:
-            locked = self._locked = self._connect(
-                "mode=ro"
-            )  # read-only, so that it never has to roll a hot journal back
+            locked = self._locked = self._connect("mode=ro")  # Read-only, so it never has to roll a hot journal back.
             self._has_reliable_ctime = has_reliable_ctime(self._path)
         self._unchanged_reads = self._unchanged_reads + 1 if stamp == self._last_stamp else 0
         self._last_stamp = stamp
@@ -164,9 +162,8 @@ class DirectReader:
         rows = locked.execute(schema.SELECT_ENTRY, (key,)).fetchall()
         # If another program has switched the file to a write-ahead log, commits no longer change the file itself.
         if clock_offset_ns is not None and locked.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
-            self._snapshot = _UnlockedSnapshot(
-                self._connect("mode=ro&immutable=1"), stamp, clock_offset_ns - CLOCK_TOLERANCE_NS
-            )
+            unlocked = self._connect("mode=ro&immutable=1")
+            self._snapshot = _UnlockedSnapshot(unlocked, stamp, clock_offset_ns - CLOCK_TOLERANCE_NS)
         return rows
 
     def _clock_offset_if_snapshot_is_due(self, stamp: Stamp) -> int | None:
@@ -196,8 +193,7 @@ class DirectReader:
         return connection
 
     def _drop_snapshot(self) -> None:
-        snapshot = self._snapshot
-        self._snapshot = None
+        snapshot, self._snapshot = self._snapshot, None
         self._unchanged_reads = 0
         if snapshot is not None:
             with suppress(sqlite3.Error):
@@ -205,8 +201,7 @@ class DirectReader:
 
     def _disconnect(self) -> None:
         self._drop_snapshot()
-        locked = self._locked
-        self._locked = None
+        locked, self._locked = self._locked, None
         if locked is not None:
             with suppress(sqlite3.Error):
                 locked.close()

@@ -13,7 +13,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -22,16 +22,9 @@ from kvstore.storage.engine import CommitFailed, DataDirectoryUnusable, OutOfDis
 from kvstore.storage.fsync import sync_parent_directories
 from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.record import Record
-from kvstore.storage.shared_file import forks, schema
+from kvstore.storage.shared_file import errors, forks, schema
 from kvstore.storage.shared_file.direct import DirectReadDeclined, DirectReader
-from kvstore.storage.shared_file.errors import (
-    EntryCorrupt,
-    FileBusy,
-    FileFailed,
-    FileReplaced,
-    FileUnusable,
-    busy_in_this_process,
-)
+from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, FileReplaced, FileUnusable
 from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction, WriteTransaction
@@ -143,7 +136,7 @@ class SharedFile:
         guard = self.guard
         try:  # The guard is acquired inside the try block, so that a signal handler's exception cannot leave it held.
             if not guard.acquire(timeout=min(max(timeout_s, 0), threading.TIMEOUT_MAX)):
-                raise busy_in_this_process()
+                raise errors.busy_in_this_process()
             connection = transaction = None
             try:
                 connection = self._ensure_connected()
@@ -169,7 +162,7 @@ class SharedFile:
 
     def _handle_sqlite_error(self, error: sqlite3.Error, connection: sqlite3.Connection | None) -> StorageError:
         if connection is not None and connection is not self._connection:  # See _ensure_connected().
-            return busy_in_this_process()
+            return errors.busy_in_this_process()
         translated = self._translate_error(error)
         if not isinstance(translated, FileBusy | OutOfDiskSpace):
             self._disconnect()  # The connection's state is unknown, so the next call opens a new one.
@@ -230,6 +223,7 @@ class SharedFile:
         for attempt in range(1, IDENTIFY_ATTEMPTS_MAX + 1):
             try:
                 self._identify_without_lock()
+                return
             except FileUnusable:
                 if _is_missing_or_empty(self.path):  # Another process has rolled back an interrupted creation.
                     return
@@ -237,15 +231,12 @@ class SharedFile:
                 if attempt == IDENTIFY_ATTEMPTS_MAX or not os.path.exists(f"{self.path}-journal"):
                     raise
                 unpatched("time", "sleep")(IDENTIFY_RETRY_S)
-            else:
-                return
 
     def _identify_without_lock(self) -> None:
         """Read the file's header once, without a lock, and raise FileUnusable if it is not a kvstore file."""
+        uri = f"{Path(self.path).as_uri()}?mode=ro&immutable=1"
         try:
-            uri = f"{Path(self.path).as_uri()}?mode=ro&immutable=1"
-            connection = sqlite3.connect(uri, uri=True, isolation_level=None)
-            try:
+            with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as connection:
                 # During a commit, and after a crash in one, the header can count pages that the file lacks. This
                 # setting tolerates that. The connection that takes locks then waits for the commit or rolls it back.
                 connection.execute("PRAGMA writable_schema = 1")
@@ -253,8 +244,6 @@ class SharedFile:
                 # program's database whose contents are still in its write-ahead log.
                 if not self._check_format(connection):
                     raise self._foreign_file_error()
-            finally:
-                connection.close()
         except sqlite3.Error as error:
             raise self._unreadable_file_error(error) from error
 
@@ -369,8 +358,7 @@ class SharedFile:
         return FileFailed(f"I/O error: cannot read or write {self.path}: {error}. Nothing was written.")
 
     def _disconnect(self) -> None:
-        connection = self._connection
-        self._connection = None
+        connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()

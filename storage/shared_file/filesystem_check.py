@@ -21,31 +21,23 @@ _RELIABLE_CTIME = frozenset({"ext4", "xfs", "btrfs", "tmpfs", "overlay"})
 
 def network_file_system_of(path: str) -> str | None:
     """Return the type of the network file system that contains `path`, or None if it is local or unknown."""
-    return network_file_system_in(_mounts(), os.path.realpath(path))
-
-
-def network_file_system_in(mounts: str, path: str) -> str | None:
-    """Return the network file system type of `path` according to the text of /proc/self/mountinfo, or None."""
-    kind = _file_system_in(mounts, path)
+    kind = _file_system_of(path)
     return kind if _NETWORK.fullmatch(kind) else None
 
 
 def has_reliable_ctime(path: str) -> bool:
     """Return whether the file's file system is known to update the change time before each write changes any data."""
-    return _file_system_in(_mounts(), os.path.realpath(path)) in _RELIABLE_CTIME
+    return _file_system_of(path) in _RELIABLE_CTIME
 
 
-def _mounts() -> str:
+def _file_system_of(path: str) -> str:
+    """Return the file system type of the innermost, most recent mount that contains `path`, or "" if it is unknown."""
     try:
-        return _MOUNTS.read_text(errors="surrogateescape")
+        mounts = _MOUNTS.read_text(errors="surrogateescape")
     except OSError:
         return ""
-
-
-def _file_system_in(mounts: str, path: str) -> str:
-    """Return the file system type of the innermost, most recent mount that contains `path`, or "" if there is none."""
-    best = ""
-    kind = ""
+    path = os.path.realpath(path)
+    best = kind = ""
     for line in mounts.splitlines():
         mount, dash, details = line.partition(" - ")
         fields = mount.split(" ")

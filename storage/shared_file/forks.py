@@ -52,7 +52,7 @@ def _before_fork() -> None:
         holder.guard.acquire()
 
 
-def _after_fork_in_parent() -> None:
+def _release_guards() -> None:
     for holder in reversed(_held):
         holder.guard.release()
     _held.clear()
@@ -62,10 +62,8 @@ def _after_fork_in_parent() -> None:
 def _after_fork_in_child() -> None:
     for holder in _held:
         holder.forget_connection()
-        holder.guard.release()
-    _held.clear()
-    _registry_lock.release()
+    _release_guards()
 
 
 if hasattr(os, "register_at_fork"):  # Windows does not fork
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+    os.register_at_fork(before=_before_fork, after_in_parent=_release_guards, after_in_child=_after_fork_in_child)

@@ -12,6 +12,8 @@ from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.shared_file.errors import EntryCorrupt
@@ -50,17 +52,23 @@ def entry_row(key: bytes, record: Record) -> SqlRow:
 def decode_entry_row(row: SqlRow) -> Record:
     """Decode a row of the entries table. If its value was not selected, b"" stands in for it. Raises EntryCorrupt."""
     state = state_of(row)
-    if isinstance(state, CorruptState) or state.record is None:
-        reason = (
-            state.reason
-            if isinstance(state, CorruptState)
-            else f"the entry of key {format_key(row[0])} is corrupt: it has no version"
-        )
-        raise EntryCorrupt(reason)
-    record = state.record
+    if isinstance(state, CorruptState):
+        raise EntryCorrupt(state.reason)
+    if (record := state.record) is None:
+        raise EntryCorrupt(f"the entry of key {format_key(row[0])} is corrupt: it has no version")
     if len(row) > SIZE + 1 or row[SIZE] is None:
         return record
     return Record(record.ballot, record.version, False, b"", record.content_type, record.expires_at_ms, record.fences)
+
+
+def is_expired(row: SqlRow, now_ms: int) -> bool:
+    expires_at_ms: int = row[EXPIRES_AT]
+    return 0 < expires_at_ms <= now_ms
+
+
+def tombstone_of(row: SqlRow, version: int) -> Record:
+    """Return the record that deletes the value of a row at a version, and keeps its fencing tokens."""
+    return replace(decode_entry_row(row).as_tombstone(), ballot=version, version=version)
 
 
 def verified_row(row: SqlRow) -> SqlRow:

@@ -9,8 +9,6 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import TypeVar
 
-from msgspec.structs import replace
-
 from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, NODE_ID_BITS
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
@@ -26,6 +24,7 @@ from kvstore.storage.shared_file.rows import (
     entry_row,
     file_checksum,
     register_row,
+    tombstone_of,
     verified_row,
     verify_headers,
 )
@@ -51,11 +50,6 @@ class ReadTransaction:
         for cursor in self._scans:
             with suppress(sqlite3.Error):  # The connection is closed.
                 cursor.close()
-
-    def _scan(self, statement: str, first: bytes, end: bytes) -> sqlite3.Cursor:
-        cursor = self._connection.cursor()
-        self._scans.append(cursor)
-        return cursor.execute(statement, (first, end))
 
     @cached_property
     def changes(self) -> FileChangeLog:
@@ -85,8 +79,10 @@ class ReadTransaction:
             yield from map(verified_row, cursor)
 
     def unverified_rows(self, first: bytes, end: bytes, *, values: bool, reverse: bool) -> sqlite3.Cursor:
-        """Return the rows of rows() for a caller that passes them to verified_row() after the transaction."""
-        return self._scan(schema.scan_entries(values, reverse), first, end)
+        """Return the rows of rows() for a caller that verifies them itself, in bulk or after the transaction."""
+        cursor = self._connection.cursor()
+        self._scans.append(cursor)
+        return cursor.execute(schema.scan_entries(values, reverse), (first, end))
 
     def has_keys(self, first: bytes, end: bytes) -> bool:
         """Return True if [first, end) contains a key that is not deleted. The key may have expired."""
@@ -102,7 +98,7 @@ class ReadTransaction:
         """
         visited = 0
         expired: list[SqlRow] = []
-        with closing(self._scan(schema.scan_entries(False, False), first, end)) as cursor:
+        with closing(self.unverified_rows(first, end, values=False, reverse=False)) as cursor:
             while rows := cursor.fetchmany(min(_COUNT_BLOCK_ROWS, limit - visited)):
                 verify_headers(rows)
                 found = [row for row in rows if 0 < row[EXPIRES_AT] <= now_ms]
@@ -217,8 +213,7 @@ class WriteTransaction(ReadTransaction):
             self.changes.add([deletion(row) for row in rows if row[FENCES] is None])
         for row in rows:
             if row[FENCES] is not None:
-                version = deletion(row).version
-                self.put(row[0], replace(decode_entry_row(row).as_tombstone(), ballot=version, version=version))
+                self.put(row[0], tombstone_of(row, deletion(row).version))
         bounds = sorted([rows[0][0], rows[-1][0]])
         if only_expired:
             self._connection.execute(schema.DROP_EXPIRED_UNFENCED, (*bounds, now_ms))
@@ -258,8 +253,7 @@ class WriteTransaction(ReadTransaction):
         """
         was_dirty = self.is_dirty
         self.is_dirty = False
-        result = None
-        failure = None
+        result = failure = None
         self._connection.execute("SAVEPOINT one_write")
         try:
             result = work(self)

@@ -7,13 +7,11 @@ from contextlib import asynccontextmanager, closing
 from functools import partial
 
 from kvstore.api.limits import LIST_LIMIT_MAX, VALUE_BYTES_MAX
-from kvstore.backends.file.copy_state import RunTransaction
-from kvstore.backends.file.storage_errors import to_client_error
+from kvstore.backends.file.calls import FileCall, client_errors
 from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.ballot import ballot_of
-from kvstore.storage.engine import StorageError
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.private_copy import PrivateCopy
@@ -51,20 +49,15 @@ class FileSnapshot:
 class FileBackups:
     """Takes snapshots of a file and restores backups into it. Its methods raise KvstoreError."""
 
-    def __init__(self, read: RunTransaction, write: RunTransaction, now_ms: Callable[[], int]) -> None:
-        self._read = read
-        self._write = write
-        self._now_ms = now_ms
+    def __init__(self, call: FileCall) -> None:
+        self._call = call
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[FileSnapshot]:
         """Yield a snapshot. Writers wait only while the file's pages are copied to a temporary file."""
-        copy, moment_ms = await self._read(lambda file: (PrivateCopy(file), self._now_ms()))
-        try:
-            with copy.reading() as file:
-                yield FileSnapshot(file, moment_ms)
-        except StorageError as error:
-            raise to_client_error(error, is_read=True) from error
+        copy, moment_ms = await self._call.read(lambda file: (PrivateCopy(file), self._call.clock.wall_ms()))
+        with client_errors(is_read=True), copy.reading() as file:
+            yield FileSnapshot(file, moment_ms)
 
     async def restore(self, entries: Callable[[], Iterable[SnapshotEntry]], highest_version: int) -> int | None:
         """Write the keys, policies and history of a backup in one transaction, and return the number of keys.
@@ -72,8 +65,7 @@ class FileBackups:
         Return None and write nothing if the file already has keys, policies or history. The keys get versions above
         `highest_version`. Expired keys and values that are too large for a file are left out.
         """
-        restored: int | None = await self._write(partial(self._restore, entries, highest_version))
-        return restored
+        return await self._call.write(partial(self._restore, entries, highest_version))
 
     def _restore(
         self, entries: Callable[[], Iterable[SnapshotEntry]], highest_version: int, file: WriteTransaction
@@ -81,7 +73,7 @@ class FileBackups:
         keys = ListCursor("", None)
         if file.has_keys(keys.first, keys.end) or any(_policy_and_history_keys(file)):
             return None
-        now_ms = self._now_ms()
+        now_ms = self._call.clock.wall_ms()
         file.skip_versions(highest_version)
         restored = 0
         for entry in entries():

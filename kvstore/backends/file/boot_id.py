@@ -43,9 +43,7 @@ def _macos_boot_id() -> str:
     text = ctypes.create_string_buffer(64)
     size = ctypes.c_size_t(len(text))
     sysctlbyname = getattr(ctypes.CDLL(None), "sysctlbyname", None)
-    failed = sysctlbyname is None or sysctlbyname(
-        b"kern.bootsessionuuid", text, ctypes.byref(size), None, ctypes.c_size_t(0)
-    )
-    if failed or not text.value:
+    arguments = b"kern.bootsessionuuid", text, ctypes.byref(size), None, ctypes.c_size_t(0)
+    if sysctlbyname is None or sysctlbyname(*arguments) or not text.value:
         raise OSError("Cannot read the sysctl kern.bootsessionuuid")
     return text.value.decode()

@@ -1,15 +1,66 @@
-"""Converts the errors of a shared file to the errors that the client raises for a cluster in the same situation."""
+"""Runs the transactions of one client call on a shared file, and raises the errors that a cluster would raise."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TypeVar
+
+from msgspec import Struct
+
 from kvstore import errors
-from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
-from kvstore.errors import KvstoreError
+from kvstore.backends.file.transaction_runner import TransactionRunner
+from kvstore.cluster.model.locks.register import RegisterError
+from kvstore.cluster.runtime.clock import Clock
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileUnusable
+from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
+
+T = TypeVar("T")
 
 
-def to_client_error(error: StorageError, is_read: bool) -> KvstoreError:
+class NeedsWriteTransaction(Exception):
+    """Raised inside a read transaction that has to change the file, usually to delete an expired value."""
+
+
+def writable(file: ReadTransaction) -> WriteTransaction:
+    """Return the transaction if it can write, and otherwise raise NeedsWriteTransaction."""
+    if not isinstance(file, WriteTransaction):
+        raise NeedsWriteTransaction
+    return file
+
+
+class FileCall(Struct, frozen=True):
+    """One client call on a file. Each of its transactions has the whole timeout, and raises KvstoreError."""
+
+    runner: TransactionRunner
+    clock: Clock
+    timeout_s: float
+
+    async def read(self, work: Callable[[ReadTransaction], T]) -> T:
+        """Run `work` in a read transaction, and again in a write transaction if it raises NeedsWriteTransaction."""
+        with client_errors(is_read=True), suppress(NeedsWriteTransaction):
+            return await self.runner.read(work, self.timeout_s)
+        return await self.write(work, is_read=True)
+
+    async def write(self, work: Callable[[WriteTransaction], T], *, is_read: bool = False) -> T:
+        """Run `work` in a write transaction. With `is_read`, a failure is reported as a failed read."""
+        with client_errors(is_read=is_read):
+            return await self.runner.write(work, self.timeout_s)
+
+
+@contextmanager
+def client_errors(*, is_read: bool) -> Iterator[None]:
+    """Convert a storage error with to_client_error(), also if a lock or a vote has wrapped it in a RegisterError."""
+    try:
+        yield
+    except (StorageError, RegisterError) as error:
+        cause = error.reason if isinstance(error, RegisterError) else error
+        assert isinstance(cause, StorageError)
+        raise to_client_error(cause, is_read) from error
+
+
+def to_client_error(error: StorageError, is_read: bool) -> errors.KvstoreError:
     """Return the client error for a storage error. `is_read` is True if the application's call was a read."""
     detail = f"{str(error)[:1].upper()}{str(error)[1:]}".removesuffix(".") + "."
     match error:
@@ -28,11 +79,3 @@ def to_client_error(error: StorageError, is_read: bool) -> KvstoreError:
             return errors.DiskFull(detail)
         case _:
             return errors.Unavailable(detail)
-
-
-def register_client_error(error: RegisterError, is_read: bool) -> KvstoreError:
-    """Return the client error for a failure to read or update the row that stores a lock or a vote."""
-    cause = getattr(error, "reason", error)
-    if isinstance(error, MayBeChanged):
-        return errors.OutcomeUnknown(f"{cause}")
-    return to_client_error(cause if isinstance(cause, StorageError) else StorageError(str(cause)), is_read)

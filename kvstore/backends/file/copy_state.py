@@ -3,50 +3,38 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
-from kvstore.api.copy_state import (
-    MARKS_KEY,
-    Lineage,
-    Mark,
-    MarkTable,
-    decode_records,
-    records_key,
-    with_next_mark,
-    with_record,
-)
+from kvstore.api.copy_state import MARKS_KEY, Lineage, Mark, MarkTable, with_next_mark
+from kvstore.backends.copy_state import LocalSourceRecords
+from kvstore.backends.file.calls import FileCall
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.errors import BadRequest, NotApplied
 from kvstore.storage.shared_file.errors import FileReplaced
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
-RunTransaction = Callable[[Callable[..., Any]], Awaitable[Any]]
 
-
-class FileCopyState:
+class FileCopyState(LocalSourceRecords):
     """Implements CopyState for a file."""
 
-    def __init__(self, path: str, read: RunTransaction, write: RunTransaction, prefix: str) -> None:
+    def __init__(self, call: FileCall, path: str, prefix: str) -> None:
+        super().__init__(REGISTER_PREFIX, prefix)
+        self._call = call
         self._path = path
-        self._read = read
-        self._write = write
-        self._records_key = REGISTER_PREFIX + records_key(prefix)
 
     async def lineage(self, mark_after: Mark | None = None) -> Lineage:
         if mark_after is not None:
             with suppress(BadRequest, NotApplied):  # The file is read-only, full or locked.
-                await self._write(partial(_update, REGISTER_PREFIX + MARKS_KEY, partial(with_next_mark, mark_after)))
+                await self._update(REGISTER_PREFIX + MARKS_KEY, partial(with_next_mark, mark_after))
         try:
-            lineage: Lineage = await self._read(self._lineage)
+            return await self._call.read(self._lineage)
         except BadRequest as error:
             if not isinstance(error.__cause__, FileReplaced):
                 raise
             return Lineage(MarkTable())
-        return lineage
 
     def _lineage(self, file: ReadTransaction) -> Lineage:
         marks = MarkTable.decode(file.register(REGISTER_PREFIX + MARKS_KEY).value)
@@ -56,13 +44,12 @@ class FileCopyState:
             return Lineage(MarkTable())
         return Lineage(marks, incarnations=(str(inode),), revision=file.last_version())
 
-    async def records(self) -> dict[str, str]:
-        return decode_records(await self._read(lambda file: file.register(self._records_key).value))
+    async def _get(self, key: bytes) -> bytes | None:
+        return await self._call.read(lambda file: file.register(key).value)
 
-    async def save_record(self, copy_id: str, record: str) -> None:
-        await self._write(partial(_update, self._records_key, partial(with_record, copy_id, record)))
+    async def _update(self, key: bytes, change: Callable[[bytes | None], bytes | None]) -> None:
+        def update(file: WriteTransaction) -> None:
+            if (value := change(file.register(key).value)) is not None:
+                file.put_register(key, RegisterRow(value))
 
-
-def _update(key: bytes, change: Callable[[bytes | None], bytes | None], file: WriteTransaction) -> None:
-    if (value := change(file.register(key).value)) is not None:
-        file.put_register(key, RegisterRow(value))
+        await self._call.write(update)

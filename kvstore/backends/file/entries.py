@@ -11,20 +11,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api import limits
 from kvstore.api.error_mapping import expires_in_s
 from kvstore.backends import local_ops
-from kvstore.backends.file.policies import FilePolicies, needs_strong_error, read_policies
-from kvstore.backends.file.storage_errors import to_client_error
+from kvstore.backends.file.calls import NeedsWriteTransaction, to_client_error, writable
+from kvstore.backends.file.policies import needs_strong_error, read_policies
 from kvstore.backends.local_ops import BatchItem, ReadView, ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.locks.state import LockState, decode, lock_key
+from kvstore.cluster.model.locks.state import decode, lock_key
 from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.policies import NO_POLICY
 from kvstore.cluster.model.requests import ALWAYS
@@ -40,33 +41,14 @@ REPLICAS = 1
 """The replica count of a local file, which is reported in results and is the limit for `r` and `w`."""
 
 
-def _receipt(level: Level, age_s: float | None = None) -> values.Receipt:
-    """Build the Receipt that says how a request was served. `age_s` is the value's age, for a weak or eventual read."""
-    return values.Receipt(level=str(level), n=REPLICAS, needed=1, acks=1, age=age_s)
-
-
-_RECEIPTS = {level: _receipt(level) for level in Level}
-_STRONG_RECEIPT = _RECEIPTS[Level.STRONG]
-
-
-class NeedsWriteTransaction(Exception):
-    """Raised inside a read transaction that has to change the file, usually to delete an expired value.
-
-    The caller runs the same work again in a write transaction.
-    """
+_RECEIPTS = {level: values.Receipt(level=str(level), n=REPLICAS, needed=1, acks=1) for level in Level}
 
 
 # -- operations --------------------------------------------------------------------------------------------------------
 
 
 def run_operations(
-    items: Sequence[BatchItem],
-    level: Level,
-    file: ReadTransaction,
-    now_ms: int,
-    *,
-    is_batch: bool = True,
-    author: Author | None = None,
+    items: Sequence[BatchItem], level: Level, author: Author | None, file: ReadTransaction, now_ms: int, is_batch: bool
 ) -> BatchResults:
     """Run independent operations in order, and return the result or the error of each.
 
@@ -74,19 +56,18 @@ def run_operations(
     raise the error of a policy, so that it is not recorded under the call's idempotency key.
     """
     if isinstance(file, WriteTransaction):
-        _sweep(file, now_ms)
-    policies = None
+        sweep(file, now_ms, SWEEP_MAX)
+    writer = None
     results: BatchResults = []
-    limit = limits.BATCH_BYTES_MAX
-    remaining_bytes = limit
+    limit = remaining_bytes = limits.BATCH_BYTES_MAX
     for item in items:
         if isinstance(item, KvstoreError):
             results.append(item)
             continue
         try:
             if local_ops.may_change(item.edit):
-                policies = policies or read_policies(file)
-                result = _write(file, item, level, policies, now_ms, author)
+                writer = writer or _Writer(writable(file), level, now_ms, author)
+                result = writer.run(item)
             else:
                 result = to_value(item.key, live_record(file, item.key, now_ms), level, now_ms)
         except BadRequest as error:
@@ -105,83 +86,71 @@ def run_operations(
 def live_record(file: ReadTransaction, key: bytes, now_ms: int) -> Record | None:
     """Return a key's record after deleting its value if that has expired. Raises NeedsWriteTransaction."""
     if isinstance(file, WriteTransaction):
-        delete_if_expired(file, key, now_ms)
+        _delete_if_expired(file, key, now_ms)
     record = file.entry(key)
     if record is not None and record.is_expired(now_ms):
         raise NeedsWriteTransaction
     return record
 
 
-def _write(
-    file: ReadTransaction,
-    operation: ValidatedOp,
-    level: Level,
-    policies: FilePolicies,
-    now_ms: int,
-    author: Author | None,
-) -> values.Value | values.Written | KvstoreError | None:
-    """Run a write or a fenced get, and return its result or its error.
+class _Writer:
+    """Runs the operations of one transaction that may change a key, under the policies of the file."""
 
-    The caller must commit even after an error, because an expired value may have been deleted. Raise BadRequest if
-    the key's policy forbids the write.
-    """
-    key, edit, _ = operation
-    assert isinstance(file, WriteTransaction), f"a write to {key!r} in a read transaction"
-    # A put or a delete needs only the header of the old row, so it can replace a large or corrupt value cheaply.
-    base = delete_if_expired(file, key, now_ms)
-    if edit.writes:
-        policy = policies.of(key)
-        if policy.keep_versions and level is not Level.STRONG:
+    def __init__(self, file: WriteTransaction, level: Level, now_ms: int, author: Author | None = None) -> None:
+        self._file = file
+        self._level = level
+        self._now_ms = now_ms
+        self._author = author
+        self.policies = read_policies(file)
+
+    def run(self, operation: ValidatedOp) -> Any:
+        """Run a write or a fenced get, and return its result or its error.
+
+        The caller must commit even after an error, because an expired value may have been deleted. Raise BadRequest if
+        the key's policy forbids the write.
+        """
+        key, edit, _ = operation
+        file = self._file
+        base = _delete_if_expired(file, key, self._now_ms)
+        policy = self.policies.of(key)
+        if edit.writes and policy.keep_versions and self._level is not Level.STRONG:
             raise needs_strong_error()
-        version = file.next_version(now_ms)
+        version = file.next_version(self._now_ms) if edit.writes else NONE
+        # A put or a delete needs only the header of the old row, so it can replace a large or corrupt value cheaply.
         if not isinstance(edit.action, SetAction):
             base = file.entry(key)
         elif edit.fence is None and edit.condition is ALWAYS and policy == NO_POLICY:
-            return _overwrite(file, operation, base, version, level, now_ms)
-        verb = "written"
-    else:
-        base = file.entry(key)
-        version = NONE
-        verb = "read"
-    view = ReadView(file.entry, partial(_lock_state, file), version, now_ms, _RECEIPTS[level])
-    result: values.Value | values.Written | KvstoreError | None
-    result, record = local_ops.evaluate_operation(key, edit, base, view, verb)
-    if record is not None:
-        policies.check_size(operation, record)
-        _put(file, {key: record}, view, policies, author)
-    return result
+            return self._overwrite(key, edit.action, edit.ttl_ms, base, version)
+        view = _view(file, version, self._now_ms, self._level)
+        result, record = local_ops.evaluate_operation(key, edit, base, view, "written" if edit.writes else "read")
+        if record is not None:
+            self.policies.check_size(operation, record)
+            self.put({key: record}, version)
+        return result
 
+    def put(self, records: Mapping[bytes, Record], version: int) -> None:
+        """Store changed records, and add those that have the new `version` to the histories of their keys."""
+        written = {}
+        for key, record in records.items():
+            if record.version == version:
+                written[key] = record
+            else:  # A read has stored its fencing token, which is not a change for the history.
+                self._file.put(key, record)
+        self.policies.put(self._file, written, self._now_ms, self._author)
 
-def _put(
-    file: WriteTransaction,
-    records: Mapping[bytes, Record],
-    view: ReadView,
-    policies: FilePolicies,
-    author: Author | None,
-) -> None:
-    written = {}
-    for key, record in records.items():
-        if record.version == view.version:
-            written[key] = record
-        else:  # A read has stored its fencing token, which is not a change for the history.
-            file.put(key, record)
-    policies.put(file, written, view.now_ms, author)
+    def _overwrite(
+        self, key: bytes, action: SetAction, ttl_ms: int, base: Record | None, version: int
+    ) -> values.Written:
+        """Run a put or a delete that has no condition, no fencing token and no policy.
 
-
-def _overwrite(
-    file: WriteTransaction, operation: ValidatedOp, base: Record | None, version: int, level: Level, now_ms: int
-) -> values.Written:
-    """Run a put or a delete that has no condition, no fencing token and no policy.
-
-    Such a write cannot fail. Skipping the general evaluation saves a large batch about a quarter of its processor time.
-    """
-    key, edit, _ = operation
-    action = edit.action
-    assert isinstance(action, SetAction)
-    expires_at_ms = edit.ttl_ms and now_ms + edit.ttl_ms
-    fences = None if base is None else base.fences
-    file.put(key, Record(version, version, False, action.value, action.content_type, expires_at_ms, fences))
-    return values.Written(key.decode(), version_text(version), str(level), 1, REPLICAS, _RECEIPTS[level])
+        Such a write cannot fail. Skipping the general evaluation saves a large batch about a quarter of its processor
+        time.
+        """
+        expires_at_ms = ttl_ms and self._now_ms + ttl_ms
+        fences = None if base is None else base.fences
+        self._file.put(key, Record(version, version, False, action.value, action.content_type, expires_at_ms, fences))
+        level = self._level
+        return values.Written(key.decode(), version_text(version), str(level), 1, REPLICAS, _RECEIPTS[level])
 
 
 def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, now_ms: int) -> list[Any]:
@@ -190,14 +159,15 @@ def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, n
     Expired values stay deleted in both cases. Raise EntryCorrupt if a row that the transaction reads is corrupt,
     and TooLarge if a value exceeds the limit of its policy.
     """
-    _sweep(file, now_ms)
+    sweep(file, now_ms, SWEEP_MAX)
     for key in {operation.key for operation in operations}:
-        delete_if_expired(file, key, now_ms)
-    view = ReadView(file.entry, partial(_lock_state, file), file.next_version(now_ms), now_ms, _STRONG_RECEIPT)
-    policies = read_policies(file) if any(local_ops.may_change(each.edit) for each in operations) else None
-    results, changed = local_ops.evaluate(operations, view, policies.check_size if policies else None)
-    if changed and policies:
-        _put(file, changed, view, policies, None)
+        _delete_if_expired(file, key, now_ms)
+    view = _view(file, file.next_version(now_ms), now_ms, Level.STRONG)
+    if not any(local_ops.may_change(operation.edit) for operation in operations):
+        return local_ops.evaluate(operations, view)[0]
+    writer = _Writer(file, Level.STRONG, now_ms)
+    results, changed = local_ops.evaluate(operations, view, writer.policies.check_size)
+    writer.put(changed, view.version)
     return results
 
 
@@ -205,22 +175,23 @@ def to_value(key: bytes, record: Record | None, level: Level, now_ms: int) -> va
     """Convert a record that has not expired to the result of a get."""
     if record is None or record.value is None:
         return None
-    if level is Level.STRONG:
-        receipt = _STRONG_RECEIPT
-    else:
-        receipt = _receipt(level, max(0, now_ms - unix_ms_of(record.version)) / 1000)
+    receipt = _RECEIPTS[level]
+    if level is not Level.STRONG:
+        receipt = replace(receipt, age=max(0, now_ms - unix_ms_of(record.version)) / 1000)
     version = version_text(record.version)
     return values.Value(key.decode(), record.value, version, record.content_type, expires_in_s(record, now_ms), receipt)
 
 
-def _lock_state(file: ReadTransaction, name: str) -> LockState:
-    return decode(file.register(lock_key(name)).value)
+def _view(file: ReadTransaction, version: int, now_ms: int, level: Level) -> ReadView:
+    return ReadView(
+        file.entry, lambda name: decode(file.register(lock_key(name)).value), version, now_ms, _RECEIPTS[level]
+    )
 
 
 # -- expiry ------------------------------------------------------------------------------------------------------------
 
 
-def delete_if_expired(file: WriteTransaction, key: bytes, now_ms: int) -> Record | None:
+def _delete_if_expired(file: WriteTransaction, key: bytes, now_ms: int) -> Record | None:
     """Delete the key's value if it has expired, and return the key's remaining metadata. Fencing tokens are kept."""
     header = file.header(key)
     if header is not None and header.is_expired(now_ms):
@@ -229,8 +200,8 @@ def delete_if_expired(file: WriteTransaction, key: bytes, now_ms: int) -> Record
     return header
 
 
-def _sweep(file: WriteTransaction, now_ms: int) -> None:
-    """Delete up to SWEEP_MAX expired values."""
-    for key in file.expired(now_ms, SWEEP_MAX):
+def sweep(file: ReadTransaction, now_ms: int, limit: int) -> None:
+    """Delete up to `limit` expired values. Raises NeedsWriteTransaction."""
+    for key in file.expired(now_ms, limit):
         with suppress(EntryCorrupt):  # A corrupt row is reported to the caller that requests its key.
-            delete_if_expired(file, key, now_ms)
+            _delete_if_expired(writable(file), key, now_ms)

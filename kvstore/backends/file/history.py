@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.validation import invalid_parameter
+from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.entries import live_record
 from kvstore.backends.file.listing import PAGE_VALUE_BYTES_MAX
 from kvstore.backends.file.policies import read_history, read_policies
@@ -42,25 +42,13 @@ ALL_LEFTOVERS = 1 << 30
 TIDY_SHARE = 0.25
 """The part of its timeout that a policy change spends on freeing space. Later writes do the rest in passing."""
 
-T = TypeVar("T")
-
-
-class RunRead(Protocol):
-    def __call__(self, work: Callable[[ReadTransaction], T], timeout_s: float, /) -> Awaitable[T]: ...
-
-
-class RunWrite(Protocol):
-    def __call__(self, work: Callable[[WriteTransaction], T], timeout_s: float, /) -> Awaitable[T]: ...
-
 
 class FileHistory:
     """The HistoryStore of a file. Each page is one transaction."""
 
-    def __init__(self, read: RunRead, write: RunWrite, now_ms: Callable[[], int], timeout_s: float) -> None:
-        self._read = read
-        self._write = write
-        self._now_ms = now_ms
-        self._timeout_s = timeout_s
+    def __init__(self, call: FileCall) -> None:
+        self._call = call
+        self._now_ms = call.clock.wall_ms
 
     async def entries(self, key: str, before: str | None) -> HistoryPage:
         def read_page(file: ReadTransaction) -> HistoryPage:
@@ -75,20 +63,19 @@ class FileHistory:
                     size += entry.size or 0
             return page, None
 
-        return await self._read(read_page, self._timeout_s)
+        return await self._call.read(read_page)
 
     async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
         def read_entry(file: ReadTransaction) -> values.HistoryEntry | None:
             timeline = self._timeline_of(file, key.encode())
-            if (
-                entry := next((each for each in timeline.entries if version_text(each.version) == version), None)
-            ) is None:
-                return None
-            if timeline.is_owned:
-                raise owned_key_error(key)
-            return to_write_back(_to_public_entry(key, _with_value(file, timeline, entry)))
+            for entry in timeline.entries:
+                if version_text(entry.version) == version:
+                    if timeline.is_owned:
+                        raise owned_key_error(key)
+                    return to_write_back(_to_public_entry(key, _with_value(file, timeline, entry)))
+            return None
 
-        return await self._read(read_entry, self._timeout_s)
+        return await self._call.read(read_entry)
 
     def _timeline_of(self, file: ReadTransaction, key: bytes) -> Timeline:
         history = read_history(file, key)
@@ -122,13 +109,13 @@ class FileHistory:
                     if entry.time_ms >= since_ms
                 ]
                 if len(changes) >= LIST_LIMIT_MAX:
-                    return changes, _cursor_of(history)
+                    return changes, history_key(history.key).removeprefix(HISTORY_PREFIX).decode()
             return changes, last
 
-        return await self._read(read_page, self._timeout_s)
+        return await self._call.read(read_page)
 
     async def erase(self, key: str) -> int:
-        return await self._write(lambda file: self._erase(file, key.encode()), self._timeout_s)
+        return await self._call.write(lambda file: self._erase(file, key.encode()))
 
     async def erase_prefix(self, prefix: str, after: str | None) -> tuple[int, str | None]:
         def erase_page(file: WriteTransaction) -> tuple[int, str | None]:
@@ -138,7 +125,7 @@ class FileHistory:
                 return 0, None
             return sum(self._erase(file, each.key) for each in _decode_histories(file, names, prefix.encode())), last
 
-        return await self._write(erase_page, self._timeout_s)
+        return await self._call.write(erase_page)
 
     def _erase(self, file: WriteTransaction, key: bytes) -> int:
         history = History(key, since_ms=self._now_ms())
@@ -150,7 +137,7 @@ class FileHistory:
         return count
 
     async def is_covered(self, prefix: str, at_ms: int) -> bool:
-        table = (await self._read(read_policies, self._timeout_s)).table
+        table = (await self._call.read(read_policies)).table
         return table.coverage_of(prefix.encode()).knows_all_since(at_ms, self._now_ms())
 
     async def plan(self, prefix: str, at_ms: int, after: str | None) -> PlanPage:
@@ -172,7 +159,7 @@ class FileHistory:
                     return steps, cursor.decode()
             return steps, last
 
-        return await self._read(read_page, self._timeout_s)
+        return await self._call.read(read_page)
 
     def _unrecorded_keys(
         self, file: ReadTransaction, prefix: bytes, at_ms: int, after: str | None, last: str | None
@@ -207,7 +194,7 @@ class FileHistory:
         return values.RollbackStep(key, step.action, version, entry, step.ttl_s(self._now_ms()), step.reason)
 
     async def policies(self) -> list[values.Policy]:
-        table = (await self._read(read_policies, self._timeout_s)).table
+        table = (await self._call.read(read_policies)).table
         return [to_public_policy(prefix.decode(), policy) for prefix, policy in table.by_prefix.items()]
 
     async def set_policy(self, prefix: str, policy: Policy) -> None:
@@ -227,17 +214,17 @@ class FileHistory:
             file.put_register(POLICIES_KEY, RegisterRow(changed.encode()))
             return prefix in table.by_prefix
 
-        until_s = monotonic() + self._timeout_s * TIDY_SHARE
-        had_policy = await self._write(change, self._timeout_s)
+        until_s = monotonic() + self._call.timeout_s * TIDY_SHARE
+        had_policy = await self._call.write(change)
         first: bytes | None = history_prefix(prefix)
         with suppress(KvstoreError):
             while first is not None and (left_s := until_s - monotonic()) > 0:
-                first = await self._write(partial(self._tidy, first, end_of_subtree(history_prefix(prefix))), left_s)
+                first = await replace(self._call, timeout_s=left_s).write(partial(self._tidy, prefix, first))
         return had_policy
 
-    def _tidy(self, first: bytes, end: bytes, file: WriteTransaction) -> bytes | None:
-        """Trim the next histories of a range, and return where to go on."""
-        names = file.register_keys(first, end, HISTORIES_PER_WRITE + 1)
+    def _tidy(self, prefix: bytes, first: bytes, file: WriteTransaction) -> bytes | None:
+        """Trim the histories under a prefix from the one named `first` on, and return where to go on."""
+        names = file.register_keys(first, end_of_subtree(history_prefix(prefix)), HISTORIES_PER_WRITE + 1)
         for name in names[:HISTORIES_PER_WRITE]:
             history = History.decode(b"", file.register(name).value)
             if not read_policies(file).tidy(file, history, self._now_ms(), HISTORIES_PER_WRITE):
@@ -262,10 +249,6 @@ def _decode_histories(file: ReadTransaction, names: list[bytes], prefix: bytes) 
     return (history for history in histories if history.key.startswith(prefix))
 
 
-def _cursor_of(history: History) -> str:
-    return history_key(history.key).removeprefix(HISTORY_PREFIX).decode()
-
-
 def _with_value(file: ReadTransaction, timeline: Timeline, entry: Entry) -> Entry:
     if not entry.has_value_key:
         return entry
@@ -277,10 +260,8 @@ def _with_value(file: ReadTransaction, timeline: Timeline, entry: Entry) -> Entr
 
 def _to_public_entry(key: str, entry: Entry) -> values.HistoryEntry:
     expires_at = _to_datetime(entry.expires_at_ms) if entry.expires_at_ms else None
-    version = version_text(entry.version)
-    return values.HistoryEntry(
-        key, version, _to_datetime(entry.time_ms), None, entry.value, entry.content_type, expires_at
-    )
+    version, time = version_text(entry.version), _to_datetime(entry.time_ms)
+    return values.HistoryEntry(key, version, time, None, entry.value, entry.content_type, expires_at)
 
 
 def _to_datetime(unix_ms: int) -> datetime:

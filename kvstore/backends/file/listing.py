@@ -8,17 +8,15 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from msgspec.structs import replace
-
 from kvstore.api.durations import seconds_until
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.backends.file.entries import NeedsWriteTransaction
+from kvstore.backends.file.calls import writable
 from kvstore.backends.file.policies import needs_strong_error, read_policies
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.store import PageCount
 from kvstore.cluster.model.consistency import Level
 from kvstore.storage.ballot import version_text
-from kvstore.storage.shared_file.rows import CONTENT_TYPE, EXPIRES_AT, VERSION, decode_entry_row
+from kvstore.storage.shared_file.rows import CONTENT_TYPE, EXPIRES_AT, VERSION, is_expired, tombstone_of
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 from kvstore.storage.sqlite.rows import SIZE, SqlRow
 from kvstore.values import Entry, ListPage, common_prefix_entry
@@ -50,9 +48,8 @@ def page(
         with closing(file.rows(cursor.first, cursor.end, values=with_values, reverse=cursor.is_reverse)) as rows:
             for row in rows:
                 key = row[0]
-                if _is_expired(row, now_ms):
-                    if not isinstance(file, WriteTransaction):
-                        raise NeedsWriteTransaction
+                if is_expired(row, now_ms):
+                    file = writable(file)
                     expired.append(row)
                     deletions_left -= 1
                     cursor.pass_expired(key)
@@ -68,8 +65,8 @@ def page(
                     break
             else:
                 cursor.pass_range(cursor.first, cursor.end)
-        if isinstance(file, WriteTransaction):
-            file.delete_rows(expired, now_ms, only_expired=True)
+        if expired:
+            writable(file).delete_rows(expired, now_ms, only_expired=True)
     return ListPage(tuple(entries), cursor.next if file.has_keys(cursor.first, cursor.end) else None)
 
 
@@ -77,10 +74,8 @@ def count_page(file: ReadTransaction, now_ms: int, cursor: ListCursor, rows_max:
     """Count the next keys of a range. The page ends early once it has deleted many expired keys."""
     expired_limit = _deleted_rows_max(file) if isinstance(file, WriteTransaction) else 1
     count, expired, last_key = file.count(cursor.first, cursor.end, rows_max, now_ms, expired_limit)
-    if isinstance(file, WriteTransaction):
-        file.delete_rows(expired, now_ms, only_expired=True)
-    elif expired:
-        raise NeedsWriteTransaction
+    if expired:
+        writable(file).delete_rows(expired, now_ms, only_expired=True)
     return count, None if last_key is None else last_key.decode()
 
 
@@ -101,17 +96,15 @@ def delete_page(
     next_after = None
     with closing(file.rows(cursor.first, cursor.end)) as rows:
         for count, row in enumerate(rows, 1):
-            is_recorded = has_history and policies.of(row[0]).keep_versions and not _is_expired(row, now_ms)
+            is_recorded = has_history and policies.of(row[0]).keep_versions and not is_expired(row, now_ms)
             (recorded if is_recorded else plain).append(row)
             if count == limit or len(recorded) == RECORDED_ROWS_MAX:
                 next_after = row[0].decode() if file.has_keys(row[0] + b"\0", cursor.end) else None
                 break
     for row in recorded:
-        version = file.next_version(now_ms)
-        tombstone = replace(decode_entry_row(row).as_tombstone(), ballot=version, version=version)
-        policies.put(file, {row[0]: tombstone}, now_ms)
+        policies.put(file, {row[0]: tombstone_of(row, file.next_version(now_ms))}, now_ms)
     file.delete_rows(plain, now_ms, only_expired=False)
-    return [len(recorded) + sum(not _is_expired(row, now_ms) for row in plain), next_after]
+    return [len(recorded) + sum(not is_expired(row, now_ms) for row in plain), next_after]
 
 
 def to_entry(row: SqlRow, with_value: bool, now_ms: int) -> Entry:
@@ -119,11 +112,6 @@ def to_entry(row: SqlRow, with_value: bool, now_ms: int) -> Entry:
     value = row[SIZE + 1] if with_value else None
     left_s = seconds_until(row[EXPIRES_AT], now_ms)
     return Entry(row[0].decode(), version_text(row[VERSION]), row[SIZE], content_type, value, left_s)
-
-
-def _is_expired(row: SqlRow, now_ms: int) -> bool:
-    expires_at_ms: int = row[EXPIRES_AT]
-    return 0 < expires_at_ms <= now_ms
 
 
 def _deleted_rows_max(file: ReadTransaction) -> int:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.cluster.model.locks.state import GrantId, LockState
 
@@ -63,7 +64,7 @@ class LockMetadata(msgspec.Struct, frozen=True, array_like=True):
         """
         known = self.lease_starts_ms()
         lease_starts = tuple((*grant.identity, known.get(grant.identity, now_ms)) for grant in state.grants)
-        return LockMetadata(self.clock_id, lease_starts, self.queue)
+        return replace(self, lease_starts=lease_starts)
 
     def with_heartbeat(self, token: bytes, owner: str, now_ms: int) -> LockMetadata:
         """Return the metadata with a waiter's heartbeat recorded. A new waiter joins the end of the queue."""
@@ -71,15 +72,11 @@ class LockMetadata(msgspec.Struct, frozen=True, array_like=True):
             return self
         refreshed = QueuedWaiter(token, owner, now_ms)
         position = self.position(token)
-        return LockMetadata(
-            self.clock_id, self.lease_starts, (*self.queue[:position], refreshed, *self.queue[position + 1 :])
-        )
+        return replace(self, queue=(*self.queue[:position], refreshed, *self.queue[position + 1 :]))
 
     def without(self, token: bytes) -> LockMetadata:
         """Return the metadata with a waiter removed from the queue."""
-        return LockMetadata(
-            self.clock_id, self.lease_starts, tuple(waiter for waiter in self.queue if waiter.token != token)
-        )
+        return replace(self, queue=tuple(waiter for waiter in self.queue if waiter.token != token))
 
 
 encode_metadata = msgspec.msgpack.Encoder().encode
@@ -95,8 +92,5 @@ def decode_metadata(encoded: bytes | None, clock_id: str, now_ms: int) -> LockMe
     metadata = LockMetadata() if encoded is None else _decoder.decode(encoded)
     if metadata.clock_id != clock_id:
         return LockMetadata(clock_id)
-    return LockMetadata(
-        clock_id,
-        metadata.lease_starts,
-        tuple(waiter for waiter in metadata.queue if now_ms - waiter.heartbeat_ms <= WAITER_TIMEOUT_MS),
-    )
+    alive = tuple(waiter for waiter in metadata.queue if now_ms - waiter.heartbeat_ms <= WAITER_TIMEOUT_MS)
+    return replace(metadata, queue=alive)

@@ -12,10 +12,9 @@ from contextlib import suppress
 from kvstore.api.error_mapping import lock_held_error
 from kvstore.backends.file.register import LockRegister
 from kvstore.backends.scheduling import timers
-from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
-from kvstore.cluster.model.locks.state import LockGrant, LockRequest, after_acquire
+from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire
 from kvstore.storage.engine import StorageError
 from kvstore.storage.shared_file.errors import FileBusy
 
@@ -32,22 +31,16 @@ QUEUED_PAUSE_S_MAX = 0.1
 class FileLockWaiter:
     """One request for a lock in a shared file, from the first attempt until the lock is granted or the request ends."""
 
-    def __init__(
-        self,
-        lock: RegisterLock,
-        register: LockRegister,
-        leases: LeaseTracker,
-        request: LockRequest,
-        wait_s: float,
-        randomness: random.Random,
-    ) -> None:
-        self._lock = lock
+    def __init__(self, register: LockRegister, request: LockRequest, wait_s: float, randomness: random.Random) -> None:
+        register.contender = request
+        register.is_waiting = wait_s > 0
         self._register = register
-        self._leases = leases
+        self._leases = register.leases
+        self._lock = RegisterLock(register.key, register, self._leases)
         self._request = request
         self._wait_s = wait_s
         self._random = randomness
-        self._started_s = leases.now_s
+        self._started_s = self._leases.now_s
 
     async def acquire(self, timeout_s: float) -> LockGrant:
         """Wait for the lock and return the grant. `timeout_s` limits each transaction, not the whole wait.
@@ -56,9 +49,12 @@ class FileLockWaiter:
         """
         may_try_at_once = True
         while True:
-            grant = await self._try_acquire(timeout_s)
-            if grant is not None:
-                return grant
+            try:
+                if (grant := await self._lock.acquire(self._request, timeout_s)) is not None:
+                    return grant
+            except NotChanged as error:
+                if not isinstance(error.reason, FileBusy) or self._remaining_s() <= 0:
+                    raise
             if may_try_at_once and self._is_ready():  # This attempt has shown that the holder's lease has expired.
                 may_try_at_once = False
                 continue
@@ -76,14 +72,6 @@ class FileLockWaiter:
         self._register.leaving_token = self._request.token
         with suppress(RegisterError, StorageError):
             await self._lock.release(self._request.token, timeout_s)
-
-    async def _try_acquire(self, timeout_s: float) -> LockGrant | None:
-        try:
-            return await self._lock.acquire(self._request, timeout_s)
-        except NotChanged as error:
-            if isinstance(error.reason, FileBusy) and self._remaining_s() > 0:
-                return None
-            raise
 
     async def _poll_until_ready(self, timeout_s: float) -> None:
         while not self._is_ready() and (remaining_s := self._remaining_s()) > 0:
@@ -112,11 +100,9 @@ class FileLockWaiter:
         return self._started_s + self._wait_s - self._leases.now_s
 
     def _lock_held_error(self) -> Exception:
-        state = self._lock.state
-        queue = self._register.metadata.queue
-        holders = [grant.owner for grant in state.grants] if state is not None else []
-        owner = next(iter(holders), None) or next(
-            (waiter.owner for waiter in queue if waiter.token != self._request.token), None
-        )
-        permits = state.permits if state is not None and state.grants else self._request.permits
-        return lock_held_error(owner, permits, self._request.permits, self._leases.next_expiry_s(self._lock.key) or 0.0)
+        state = self._lock.state or LockState()
+        request = self._request
+        others = state.grants or self._register.metadata.without(request.token).queue
+        permits = state.permits if state.grants else request.permits
+        retry_after_s = self._leases.next_expiry_s(self._lock.key) or 0.0
+        return lock_held_error(others[0].owner if others else None, permits, request.permits, retry_after_s)

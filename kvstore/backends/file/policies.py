@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from kvstore.api.validation import invalid_parameter
 from kvstore.backends.list_cursor import end_of_subtree
-from kvstore.backends.local_ops import BatchItem, ValidatedOp
+from kvstore.backends.local_ops import ValidatedOp
 from kvstore.cluster.model.history import HISTORY_PREFIX, Author, History, Writes, history_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AddAction, AppendAction, SetAction
@@ -30,6 +30,8 @@ LEFTOVERS_PER_CHANGE = 4
 """How many old pages and values of a history are deleted in passing. A change leaves fewer than that behind."""
 _SWEEP_KEY = REGISTER_PREFIX + b"history-sweep"
 """The internal key that stores the name of the history at which the sweep continues."""
+WriteScope = Sequence[ValidatedOp] | bytes
+"""The operations of a request, or the prefix that it deletes."""
 
 
 class FilePolicies:
@@ -109,14 +111,13 @@ def read_policies(file: ReadTransaction) -> FilePolicies:
     return _decode_policies(file.register(POLICIES_KEY).value)
 
 
-def blame_history(scope: Sequence[BatchItem] | bytes, file: ReadTransaction) -> None:
+def blame_history(scope: WriteScope, file: ReadTransaction) -> None:
     """Raise a DiskFull that names history, if these operations or the deletion of this prefix would be recorded."""
     policies = read_policies(file)
     if isinstance(scope, bytes):
         is_recorded = policies.table.has_history_under(scope)
     else:
-        actions = [(item.key, item.edit.action) for item in scope if isinstance(item, ValidatedOp)]
-        deleted = [key for key, action in actions if isinstance(action, SetAction) and action.value is None]
+        deleted = [key for key, edit, _ in scope if isinstance(edit.action, SetAction) and edit.action.value is None]
         is_recorded = any(policies.of(key).keep_versions for key in deleted)
     if is_recorded:
         raise DiskFull(f"{HISTORY_NEEDS_SPACE}. Nothing was written.")

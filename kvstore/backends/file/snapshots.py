@@ -64,9 +64,8 @@ def _live_rows(
     """Return the rows of a page without verifying them, or None if a row needs the handling of a plain listing."""
     rows = []
     size = 0
-    with closing(
-        file.unverified_rows(cursor.first, cursor.end, values=with_values, reverse=cursor.is_reverse)
-    ) as found:
+    found = file.unverified_rows(cursor.first, cursor.end, values=with_values, reverse=cursor.is_reverse)
+    with closing(found):
         for row in found:
             if not isinstance(row[EXPIRES_AT], int) or 0 < row[EXPIRES_AT] <= now_ms:
                 return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -29,16 +29,15 @@ from kvstore.backends.file import entries, idempotency, snapshots, watch
 from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.backups import FileBackups
 from kvstore.backends.file.boot_id import monotonic_clock_id
+from kvstore.backends.file.calls import FileCall, client_errors
 from kvstore.backends.file.copy_state import FileCopyState
-from kvstore.backends.file.entries import NeedsWriteTransaction
 from kvstore.backends.file.history import FileHistory
 from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fingerprints
 from kvstore.backends.file.lock_waiter import FileLockWaiter
-from kvstore.backends.file.policies import blame_history
-from kvstore.backends.file.register import Contender, FileLeaseTracker, FileRegister, LockRegister
-from kvstore.backends.file.storage_errors import register_client_error, to_client_error
+from kvstore.backends.file.policies import WriteScope, blame_history
+from kvstore.backends.file.register import FileLeaseTracker, FileRegister, LockRegister
 from kvstore.backends.file.transaction_runner import TransactionRunner
-from kvstore.backends.list_cursor import ListCursor
+from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.scheduling import waits
@@ -47,22 +46,20 @@ from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallO
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.locks import state as lock_state
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.outcomes import BreakResult
-from kvstore.cluster.model.locks.register import RegisterError
-from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, lock_key, lock_name_of, token_digest
+from kvstore.cluster.model.locks.state import LockGrant, LockRequest, lock_key, lock_name_of, token_digest
 from kvstore.cluster.model.locks.vote import Vote, vote_key
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.errors import DiskFull, KvstoreError, LockHeld, Unavailable
 from kvstore.storage.engine import StorageError
-from kvstore.storage.keyspace import end_of_prefix
 from kvstore.storage.shared_file.direct import DirectReadDeclined
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import RegisterRow
-from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
+from kvstore.storage.shared_file.transaction import ReadTransaction
 
 T = TypeVar("T")
+HolderMethod = Callable[[RegisterLock, bytes, float], Awaitable[LockGrant | None]]
 
 CLEANUP_TIMEOUT_S = 5.0
 """The timeout for leaving a lock's queue in the background after an acquire has failed or was cancelled."""
@@ -85,25 +82,17 @@ class FileStore(LocalStore):
     works_between_calls = False
 
     def __init__(
-        self,
-        path: str | os.PathLike[str],
-        *,
-        timeout_s: float = TIMEOUT_S,
-        clock: Clock | None = None,
-        randomness: random.Random | None = None,
+        self, path: str | os.PathLike[str], *, timeout_s: float = TIMEOUT_S, clock: Clock | None = None
     ) -> None:
-        """Create the store without opening the file. Raise ValueError if the path is empty or ":memory:".
-
-        Tests can pass a `clock`, and a source of `randomness` for the pauses between retries.
-        """
+        """Create the store without opening the file. Raise ValueError if the path is empty or ":memory:"."""
         if os.fsdecode(path) in ("", ":memory:"):
             raise ValueError(f"Invalid path {os.fsdecode(path)!r}: the file backend needs the path of a file on disk.")
         super().__init__(timeout_s)
         self._path = path
         self._clock = clock or SystemClock()
-        self._random = randomness or random.Random()
+        self._random = random.Random()
         self._file = SharedFile(path)
-        self._runner = TransactionRunner(self._file, self._random)
+        self._runner = TransactionRunner(self._file)
         self._read_count = 0
         self._clock_id = monotonic_clock_id()
         self._leases = FileLeaseTracker(self._clock)
@@ -117,7 +106,7 @@ class FileStore(LocalStore):
     async def open(self) -> None:
         """Open or create the file now, so that an unusable file is reported before the first operation."""
         await super().open()
-        await self._read(lambda file: None, None)
+        await self._call(None).read(lambda file: None)
 
     async def close(self) -> None:
         """Close the file after all running transactions have finished."""
@@ -143,7 +132,8 @@ class FileStore(LocalStore):
             if isinstance(found, KvstoreError):
                 raise found
         assert found is not UNSET
-        return await version_filter.apply(found, partial(self._read, ReadTransaction.last_version, options.timeout_s))
+        timeout_s = options.timeout_s
+        return await version_filter.apply(found, lambda: self._call(timeout_s).read(ReadTransaction.last_version))
 
     def read_direct(self, key: str, options: CallOptions, may_queue: bool = True) -> values.Value | UnsetType | None:
         """Read a key from the file on the caller's thread. Return UNSET if the caller must use read() instead.
@@ -165,9 +155,8 @@ class FileStore(LocalStore):
         """Count one page of the keys with a prefix."""
         self._consistency_level(options)
         rows_max = file_listing.COUNTED_ROWS_MAX if options.snapshot is None else snapshots.ROWS_MAX
-        return await self._read_page(
-            partial(file_listing.count_page, cursor=ListCursor(prefix, after), rows_max=rows_max), options
-        )
+        work = partial(file_listing.count_page, cursor=ListCursor(prefix, after), rows_max=rows_max)
+        return await self._read_page(work, options)
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys with a prefix, in one transaction."""
@@ -203,35 +192,34 @@ class FileStore(LocalStore):
         build = await self._read_page(
             lambda file, now_ms: snapshots.page(file, now_ms, copy(cursor), limit, with_values), options
         )
-        try:
+        with client_errors(is_read=True):
             return build() if waits.is_blocking() else await asyncio.to_thread(build)
-        except StorageError as error:
-            raise to_client_error(error, is_read=True) from error
 
     async def _read_page(self, work: Callable[[ReadTransaction, int], T], options: CallOptions) -> T:
         """Call `work` with a transaction and the current time, to read one page of a listing or a count."""
+        call = self._call(options.timeout_s)
         if (snapshot := options.snapshot) is None:
             now_ms = self._clock.wall_ms()
-            return await self._read_or_write(lambda file: work(file, now_ms), options.timeout_s)
+            return await call.read(lambda file: work(file, now_ms))
         join = partial(snapshots.join, snapshot, snapshot.id)
-        return await self._read_or_write(lambda file: work(file, join(file, self._clock.wall_ms)), options.timeout_s)
+        return await call.read(lambda file: work(file, join(file, self._clock.wall_ms)))
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes that any process makes to the keys with a prefix."""
         encoded_prefix, _ = local_ops.validate_page_bounds(prefix, None)
-        run_read = partial(self._read_or_write, timeout_s=None)
-        return watch.changes(run_read, self._clock, encoded_prefix, after, with_values)
+        return watch.changes(self._call(None), encoded_prefix, after, with_values)
 
     def history_store(self, timeout_s: float) -> FileHistory:
-        return FileHistory(self._read_or_write, self._write, self._clock.wall_ms, timeout_s)
+        return FileHistory(self._call(timeout_s))
 
     def copy_state(self, prefix: str, timeout_s: float) -> FileCopyState:
-        read, write = partial(self._read, timeout_s=timeout_s), partial(self._write, timeout_s=timeout_s)
-        return FileCopyState(self._file.path, read, write, prefix)
+        return FileCopyState(self._call(timeout_s), self._file.path, prefix)
 
     def backups(self, timeout_s: float) -> FileBackups:
-        read, write = partial(self._read, timeout_s=timeout_s), partial(self._write, timeout_s=timeout_s)
-        return FileBackups(read, write, self._clock.wall_ms)
+        return FileBackups(self._call(timeout_s))
+
+    def _call(self, timeout_s: float | None) -> FileCall:
+        return FileCall(self._runner, self._clock, self._timeout_or_default(timeout_s))
 
     def _consistency_level(self, options: CallOptions) -> Level:
         level = Level.STRONG if options.consistency is None else validation.level(options.consistency)
@@ -242,68 +230,49 @@ class FileStore(LocalStore):
         return level
 
     async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:
-        return await self._run_items(
-            [operation], lambda: fingerprints.atomic_write_fingerprint([operation[:2]]), level, options, is_batch=False
-        )
+        return await self._run_batch(None, [operation], level, options)
 
     async def _run_batch(
-        self, operations: Sequence[values.BatchStep], items: Sequence[BatchItem], level: Level, options: CallOptions
+        self, batch: Sequence[values.BatchStep] | None, items: Sequence[BatchItem], level: Level, options: CallOptions
     ) -> BatchResults:
-        return await self._run_items(items, partial(fingerprints.batch_fingerprint, operations), level, options)
+        """Run independent operations in one transaction, which takes the write lock only if it has to.
 
-    async def _run_items(
-        self,
-        items: Sequence[BatchItem],
-        fingerprint: Callable[[], bytes],
-        level: Level,
-        options: CallOptions,
-        *,
-        is_batch: bool = True,
-    ) -> BatchResults:
-        """Run independent operations in one transaction, which takes the write lock only if it has to."""
+        `batch` is None for a single operation, which has its own fingerprint and raises the error of a policy.
+        """
         author = Author(None, is_registration=True) if options.is_registration else None
-        work = partial(entries.run_operations, items, level, is_batch=is_batch, author=author)
-        edits = [item.edit for item in items if isinstance(item, ValidatedOp)]
-        if not any(map(local_ops.may_change, edits)):
-            return await self._read_or_write(partial(work, now_ms=self._clock.wall_ms()), options.timeout_s)
-        return await self._write_once(
-            lambda: with_legacy_fingerprints(fingerprint(), items, level),
-            work,
-            options,
-            items,
-            is_read=not any(edit.writes for edit in edits),
-        )
+        work = partial(entries.run_operations, items, level, author, is_batch=batch is not None)
+        valid = [item for item in items if isinstance(item, ValidatedOp)]
+        if not any(local_ops.may_change(item.edit) for item in valid):
+            return await self._call(options.timeout_s).read(partial(work, now_ms=self._clock.wall_ms()))
+
+        def identify() -> Fingerprints:
+            versioned = local_ops.fingerprint(valid) if batch is None else fingerprints.batch_fingerprint(batch)
+            return with_legacy_fingerprints(versioned, items, level)
+
+        return await self._write_once(identify, work, options, valid)
 
     async def _run_transaction(self, operations: Sequence[ValidatedOp], options: CallOptions) -> list[Any]:
         def identify() -> Fingerprints:
-            versioned = fingerprints.atomic_write_fingerprint(operation[:2] for operation in operations)
-            return Fingerprints(versioned, legacy.file_transaction(operations))
+            return Fingerprints(local_ops.fingerprint(operations), legacy.file_transaction(operations))
 
-        is_read = not any(operation.edit.writes for operation in operations)
-        work = partial(entries.run_transaction, operations)
-        return await self._write_once(identify, work, options, operations, is_read=is_read)
+        return await self._write_once(identify, partial(entries.run_transaction, operations), options, operations)
 
     async def _write_once(
-        self,
-        identify: Callable[[], Fingerprints],
-        work: idempotency.Work,
-        options: CallOptions,
-        scope: Sequence[BatchItem] | bytes,
-        *,
-        is_read: bool = False,
+        self, identify: Callable[[], Fingerprints], work: idempotency.Work, options: CallOptions, scope: WriteScope
     ) -> list[Any]:
         """Run `work` in a write transaction, or replay the results recorded under the call's idempotency key.
 
         `identify` computes the hashes that identify the request. It is called only if there is an idempotency key.
-        `scope` has the request's operations, or the prefix that it deletes.
         """
+        call = self._call(options.timeout_s)
+        is_read = not isinstance(scope, bytes) and not any(operation.edit.writes for operation in scope)
         lookup = None
         if (key := options.idempotency_key) is not None:
             request = identify()
             work = partial(idempotency.run_once, key, request, work)
             lookup = partial(idempotency.recorded_results, key, request)
         try:
-            return await self._write(lambda file: work(file, self._clock.wall_ms()), options.timeout_s, is_read=is_read)
+            return await call.write(lambda file: work(file, self._clock.wall_ms()), is_read=is_read)
         except Unavailable as error:  # The file is locked, read-only or full, but it may still be readable.
             with suppress(StorageError):
                 if lookup and (results := await self._runner.read(lookup, RECORD_LOOKUP_TIMEOUT_S)) is not None:
@@ -315,15 +284,15 @@ class FileStore(LocalStore):
     # -- locks -----------------------------------------------------------------------------------------------------
 
     async def _acquire(self, name: str, request: LockRequest, wait_s: float, timeout_s: float | None) -> LockGrant:
-        lock, register = self._lock(name, Contender(request.token, request.owner, is_waiting=wait_s > 0))
-        waiter = FileLockWaiter(lock, register, self._leases, request, wait_s, self._random)
+        call = self._call(timeout_s)
+        register = LockRegister(lock_key(name), call, self._clock_id, self._leases)
+        waiter = FileLockWaiter(register, request, wait_s, self._random)
         try:
-            return await waiter.acquire(self._timeout_or_default(timeout_s))
+            with client_errors(is_read=False):
+                return await waiter.acquire(call.timeout_s)
         except BaseException as error:
             if wait_s > 0 or not isinstance(error, LockHeld):
                 self._start_cleanup(waiter.cancel(CLEANUP_TIMEOUT_S))
-            if isinstance(error, RegisterError):
-                raise register_client_error(error, is_read=False) from error
             raise
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
@@ -334,48 +303,40 @@ class FileStore(LocalStore):
         """Release a held lock. Raise LockLost if the caller's lock token no longer holds it."""
         await self._run_as_holder(RegisterLock.release, name, token, timeout_s)
 
-    async def _run_as_holder(
-        self,
-        method: Callable[[RegisterLock, bytes, float], Coroutine[Any, Any, T]],
-        name: str,
-        token: str,
-        timeout_s: float | None,
-    ) -> None:
+    async def _run_as_holder(self, method: HolderMethod, name: str, token: str, timeout_s: float | None) -> None:
         digest = token_digest(validation.token(token))
-        lock, _ = self._lock(name)
-        if await _with_client_errors(method(lock, digest, self._timeout_or_default(timeout_s))) is None:
-            raise lock_lost_error()
+        call = self._call(timeout_s)
+        with client_errors(is_read=False):
+            if await method(self._lock(call, name), digest, call.timeout_s) is None:
+                raise lock_lost_error()
 
     async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
         """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any."""
-        lock, _ = self._lock(name)
-        return await _with_client_errors(lock.break_holders(fences, self._timeout_or_default(timeout_s)))
+        call = self._call(timeout_s)
+        with client_errors(is_read=False):
+            return await self._lock(call, name).break_holders(fences, call.timeout_s)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """Return the holders of a lock and the number of its waiters, or None if the lock is free."""
         key = lock_key(validation.lock_name(name.encode()))
-        return self._describe_lock(key, await self._read(lambda file: file.register(key), timeout_s))
+        return self._describe_lock(key, await self._call(timeout_s).read(lambda file: file.register(key)))
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """Return all held locks whose names start with `prefix`."""
         local_ops.validate_page_bounds(prefix, None)
         first = lock_key(prefix)
-        bound = end_of_prefix(first)
-        assert bound is not None
+        read_page = partial(ReadTransaction.registers, bound=end_of_subtree(first), limit=LOCKS_PAGE)
         held: list[values.LockInfo] = []
         while True:
-            found = await self._read(
-                partial(ReadTransaction.registers, first=first, bound=bound, limit=LOCKS_PAGE), timeout_s
-            )
+            found = await self._call(timeout_s).read(partial(read_page, first=first))
             held += [info for key, cell in found if (info := self._describe_lock(key, cell)) is not None]
             if len(found) < LOCKS_PAGE:
                 return held
             first = found[-1][0] + b"\0"
 
-    def _lock(self, name: str, contender: Contender | None = None) -> tuple[RegisterLock, LockRegister]:
+    def _lock(self, call: FileCall, name: str) -> RegisterLock:
         key = lock_key(validation.lock_name(name.encode()))
-        register = LockRegister(key, self._runner, self._clock, self._clock_id, self._leases, contender)
-        return RegisterLock(key, register, self._leases), register
+        return RegisterLock(key, LockRegister(key, call, self._clock_id, self._leases), self._leases)
 
     def _describe_lock(self, key: bytes, cell: RegisterRow) -> values.LockInfo | None:
         """Describe a lock from its row in the file.
@@ -386,69 +347,31 @@ class FileStore(LocalStore):
             leases = self._spare_trackers.pop()
         except IndexError:
             leases = FileLeaseTracker(self._clock)
-        register = LockRegister(key, self._runner, self._clock, self._clock_id, leases)
-        register.observe(cell)
-        state: LockState = lock_state.decode(cell.value)
-        leases.observe(key, state)
+        register = LockRegister(key, self._call(None), self._clock_id, leases)
+        state = register.observe(cell)
         expired = leases.expired_grants(key)
-        holders = tuple(
-            values.Holder(grant.owner, grant.fence, grant.ttl_ms / 1000, int(leases.remaining_s(key, grant) * 10) / 10)
-            for grant in state.grants
-            if grant.identity not in expired
-        )
+        live = [grant for grant in state.grants if grant.identity not in expired]
+        left_s = {grant: int(leases.remaining_s(key, grant) * 10) / 10 for grant in live}
         self._spare_trackers.append(leases)
-        if not holders:
-            return None
-        first = holders[0]
-        waiters = len(register.metadata.queue)
-        return values.LockInfo(
-            lock_name_of(key), first.owner, state.fence, first.ttl, first.expires_in, waiters, state.permits, holders
-        )
+        return local_ops.describe_lock(lock_name_of(key), state, left_s, len(register.metadata.queue)) if live else None
 
     # -- votes -----------------------------------------------------------------------------------------------------
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
         """Propose a candidate in a vote, and return the vote's result. The first proposal wins permanently."""
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
-        voted = await _with_client_errors(self._vote(name).propose(proposal, self._timeout_or_default(timeout_s)))
+        call = self._call(timeout_s)
+        with client_errors(is_read=False):
+            voted = await _vote(call, name).propose(proposal, call.timeout_s)
         return local_ops.vote_result(name, voted.decision, voted.is_new)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """Return the result of a vote, or None if no candidate has been proposed yet."""
-        vote = self._vote(name)
-        decided = await _with_client_errors(vote.decision(self._timeout_or_default(timeout_s)), is_read=True)
+        call = self._call(timeout_s)
+        with client_errors(is_read=True):
+            decided = await _vote(call, name).decision(call.timeout_s)
         return None if decided is None else local_ops.vote_result(name, decided, False)
 
-    def _vote(self, name: str) -> Vote:
-        return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), self._runner, self._clock))
 
-    # -- SQLite transactions ---------------------------------------------------------------------------------------
-
-    async def _read(self, work: Callable[[ReadTransaction], T], timeout_s: float | None) -> T:
-        try:
-            return await self._runner.read(work, self._timeout_or_default(timeout_s))
-        except StorageError as error:
-            raise to_client_error(error, is_read=True) from error
-
-    async def _read_or_write(self, work: Callable[[ReadTransaction], T], timeout_s: float | None) -> T:
-        """Run `work` in a read transaction, and again in a write transaction if it raises NeedsWriteTransaction."""
-        with suppress(NeedsWriteTransaction):
-            return await self._read(work, timeout_s)
-        return await self._write(work, timeout_s, is_read=True)
-
-    async def _write(
-        self, work: Callable[[WriteTransaction], T], timeout_s: float | None, *, is_read: bool = False
-    ) -> T:
-        """Run `work` in a write transaction. With `is_read`, a failure is reported as a failed read."""
-        try:
-            return await self._runner.write(work, self._timeout_or_default(timeout_s))
-        except StorageError as error:
-            raise to_client_error(error, is_read) from error
-
-
-async def _with_client_errors(operation: Coroutine[Any, Any, T], *, is_read: bool = False) -> T:
-    """Await a lock or vote operation, and convert a RegisterError to the matching client error."""
-    try:
-        return await operation
-    except RegisterError as error:
-        raise register_client_error(error, is_read) from error
+def _vote(call: FileCall, name: str) -> Vote:
+    return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), call))

@@ -47,9 +47,9 @@ class _ProcessState:
 class TransactionRunner:
     """Runs the transactions of one file for blocking calls and for an event loop, which they never block."""
 
-    def __init__(self, file: SharedFile, randomness: random.Random | None = None) -> None:
+    def __init__(self, file: SharedFile) -> None:
         self._file = file
-        self._random = randomness or random.Random()
+        self._random = random.Random()
         self._state = _ProcessState(file)
 
     async def read(self, work: Callable[[ReadTransaction], T], timeout_s: float) -> T:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator
 from functools import partial
-from typing import Any
+
+from msgspec.structs import replace
 
 from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.file import entries
+from kvstore.backends.file.calls import FileCall, writable
 from kvstore.backends.scheduling import timers
-from kvstore.cluster.runtime.clock import Clock
 from kvstore.errors import ReadTimedOut
 from kvstore.storage.ballot import version_text
 from kvstore.storage.shared_file.changes import CHANGES_KEPT, ChangeCursor
-from kvstore.storage.shared_file.errors import EntryCorrupt
-from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
+from kvstore.storage.shared_file.transaction import ReadTransaction
 
 POLL_S = 0.025
 """The pause between polls while nothing changes, which is the delay that a watch adds to an event."""
@@ -25,26 +24,21 @@ POLL_TIMEOUT_S = 2.0
 POLL_CHANGES_MAX = 100
 """The most changes that one poll reads, and the most expired values that it deletes. This keeps transactions short."""
 _EVENT_ID = re.compile("([0-9a-f]{1,15})-([0-9a-f]{1,8})")
-RunRead = Callable[..., Awaitable[Any]]
-"""A function that runs work in a read transaction, and again in a write transaction after NeedsWriteTransaction."""
 
 
-async def changes(
-    run_read: RunRead, clock: Clock, prefix: bytes, after: str | None, with_values: bool
-) -> AsyncGenerator[EventBatch]:
+async def changes(call: FileCall, prefix: bytes, after: str | None, with_values: bool) -> AsyncGenerator[EventBatch]:
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
-    position = newest = await run_read(partial(_start_log, clock.wall_ms()))
+    position = newest = await call.read(partial(_start_log, call.clock.wall_ms()))
     if after:
         parts = _EVENT_ID.fullmatch(after)
         position = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
     yield EventBatch((), id=_event_id(position), is_current=position == newest)
+    call = replace(call, timeout_s=POLL_TIMEOUT_S)
     is_blocked = False
     while True:
         previous = position
         try:
-            position, batch = await run_read(
-                partial(_poll, prefix, with_values, position, clock.wall_ms()), timeout_s=POLL_TIMEOUT_S
-            )
+            position, batch = await call.read(partial(_poll, prefix, with_values, position, call.clock.wall_ms()))
         except ReadTimedOut as error:  # Another process keeps the file locked.
             is_blocked = True
             yield EventBatch((), id=_event_id(position), error=error)
@@ -62,21 +56,12 @@ def _event_id(position: ChangeCursor) -> str:
 
 def _start_log(now_ms: int, file: ReadTransaction) -> ChangeCursor:
     """Turn on the file's change log if this is its first watch, and return the position of the newest change."""
-    _delete_expired(file, now_ms, CHANGES_KEPT)
+    entries.sweep(file, now_ms, CHANGES_KEPT)
     if not file.changes.is_enabled:
-        if not isinstance(file, WriteTransaction):
-            raise entries.NeedsWriteTransaction
+        file = writable(file)
         file.changes.enable(file.next_version(now_ms))
         file.is_dirty = True
     return file.changes.last()
-
-
-def _delete_expired(file: ReadTransaction, now_ms: int, limit: int) -> None:
-    for key in file.expired(now_ms, limit):
-        if not isinstance(file, WriteTransaction):
-            raise entries.NeedsWriteTransaction
-        with suppress(EntryCorrupt):  # A corrupt row is reported to the caller that requests its key.
-            entries.delete_if_expired(file, key, now_ms)
 
 
 def _poll(
@@ -85,7 +70,7 @@ def _poll(
     """Read the changes after `position`, and return the new position with the events for the watched prefix."""
     if not file.changes.is_enabled:  # The file was overwritten with a copy from before its first watch.
         return _start_log(now_ms, file), EventBatch((), is_reset=True)
-    _delete_expired(file, now_ms, POLL_CHANGES_MAX)
+    entries.sweep(file, now_ms, POLL_CHANGES_MAX)
     if (found := file.changes.read_after(position, POLL_CHANGES_MAX)) is None:
         return file.changes.last(), EventBatch((), is_reset=True)
     events = []

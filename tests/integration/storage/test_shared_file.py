@@ -19,7 +19,7 @@ from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.shared_file import schema
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileUnusable
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.filesystem_check import network_file_system_in
+from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import WriteTransaction
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -123,18 +123,20 @@ def test_path_in_a_missing_directory_is_rejected(tmp_path: Path) -> None:
         SharedFile(tmp_path / "nowhere" / "app.db").read(lambda _: None)
 
 
-def test_network_file_system_is_recognised() -> None:
-    mounts = (
+def test_network_file_system_is_recognised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mounts = tmp_path / "mountinfo"
+    monkeypatch.setattr("kvstore.storage.shared_file.filesystem_check._MOUNTS", mounts)
+    assert network_file_system_of("/app.db") is None
+    mounts.write_text(
         "21 1 8:1 / / rw - ext4 /dev/sda1 rw\n"
         "30 21 0:40 / /mnt/team\\040files rw,relatime shared:1 - nfs4 server:/x rw\n"
         "31 30 8:2 / /mnt/team\\040files/local rw - xfs /dev/sdb rw\n"
         "32 21 0:41 / /home/me/far rw - fuse.sshfs me@far: rw\n"
     )
-    assert network_file_system_in(mounts, "/mnt/team files/app.db") == "nfs4"
-    assert network_file_system_in(mounts, "/home/me/far/app.db") == "fuse.sshfs"
-    assert network_file_system_in(mounts, "/mnt/team files/local/app.db") is None
-    assert network_file_system_in(mounts, "/mnt/team files 2/app.db") is None
-    assert network_file_system_in("", "/app.db") is None
+    assert network_file_system_of("/mnt/team files/app.db") == "nfs4"
+    assert network_file_system_of("/home/me/far/app.db") == "fuse.sshfs"
+    assert network_file_system_of("/mnt/team files/local/app.db") is None
+    assert network_file_system_of("/mnt/team files 2/app.db") is None
 
 
 def test_removed_or_replaced_file_is_rejected(file: SharedFile, path: Path) -> None:

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
+from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.register import FileRegister
 from kvstore.backends.file.transaction_runner import TransactionRunner
 from kvstore.cluster.runtime.clock import SystemClock
@@ -94,7 +95,7 @@ class Worker:
 
     async def _change(self) -> None:
         runner = TransactionRunner(SharedFile(self._file))
-        register = FileRegister(REGISTER, runner, SystemClock())
+        register = FileRegister(REGISTER, FileCall(runner, SystemClock(), timeout_s=30))
         for _ in range(INCREMENTS):
             await register.change(lambda value, _: b"%d" % (int(value or b"0") + 1), timeout_s=30)
         await runner.close()
