@@ -97,22 +97,21 @@ class LocalStore(ABC):
         """Acquire a lock with a new random lock token, and wait up to `wait_s` seconds if others hold the lock."""
         token = secrets.token_hex(TOKEN_BYTES)
         ttl_ms = validation.lease_ms(ttl_s * 1000)
-        request = LockRequest(
-            validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits)
-        )
+        owner = validation.owner("owner", owner)
+        request = LockRequest(owner, token_digest(token), ttl_ms, validation.permits(permits))
         name = validation.lock_name(name.encode())
         grant = await self._acquire(name, request, validation.total_wait_s(wait_s), timeout_s)
         return values.LockLease(name, owner, token, grant.fence, ttl_s)
 
-    # -- implemented by each backend -------------------------------------------------------------------------------
+    # -- implemented or overridden by each backend -----------------------------------------------------------------
 
     @abstractmethod
     def _consistency_level(self, options: CallOptions) -> Level:
         """Return the consistency level of a call. Raise BadRequest if the backend cannot honour `r` or `w`."""
 
-    @abstractmethod
     async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:
         """Run a single operation, and return a list that holds its result or its error."""
+        return await self._run_transaction([operation], options)
 
     @abstractmethod
     async def _run_transaction(self, operations: Sequence[ValidatedOp], options: CallOptions) -> list[Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from copy import copy
+from dataclasses import dataclass
 
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
@@ -15,7 +16,7 @@ from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.leases import LeaseCache
 from kvstore.backends.engines.transactions import OptimisticTransaction
 from kvstore.backends.halving import send_halving_if_too_large
-from kvstore.backends.local_ops import ValidatedOp
+from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AppendAction, SetAction
@@ -30,25 +31,21 @@ One is the idempotency record. The other is the marker that lets a watch tell a 
 """
 
 
+@dataclass
 class EngineBatch:
     """Runs one batch of operations on an engine such as etcd, and collects the result or error of each operation."""
 
-    def __init__(
-        self,
-        call: EngineCall,
-        leases: LeaseCache,
-        steps: Sequence[ValidatedOp | KvstoreError],
-        level: Level,
-        idempotency_key: str | None,
-        idempotent: bool,
-    ) -> None:
-        self._call = call
-        self._leases = leases
-        self._level = level
-        self._idempotency_key = idempotency_key
-        self._idempotent = idempotent
-        self._steps = {index: step for index, step in enumerate(steps) if isinstance(step, ValidatedOp)}
-        self._results: BatchResults = [None if isinstance(step, ValidatedOp) else step for step in steps]
+    call: EngineCall
+    leases: LeaseCache
+    items: Sequence[BatchItem]
+    level: Level
+    idempotency_key: str | None
+    idempotent: bool
+    """Whether each commit has an idempotency record even if the caller gave no key."""
+
+    def __post_init__(self) -> None:
+        self._steps = {index: item for index, item in enumerate(self.items) if isinstance(item, ValidatedOp)}
+        self._results: BatchResults = [None if isinstance(item, ValidatedOp) else item for item in self.items]
         self._failures: list[KvstoreError] = []
         self._has_response = False
 
@@ -70,19 +67,15 @@ class EngineBatch:
         return [*rounds.values()]
 
     def _chunks(self, indexes: list[int]) -> Iterator[Chunk]:
-        engine = self._call.engine
-        start = 0
-        writes = OVERHEAD_WRITES
-        size = 0
+        engine = self.call.engine
+        start, writes, size = 0, OVERHEAD_WRITES, 0
         for end, index in enumerate(indexes):
             step_writes, step_size = _cost(self._steps[index])
             if end > start and (writes + step_writes > engine.writes_max or size + step_size > engine.bytes_max):
                 yield tuple(indexes[start:end])
-                start = end
-                writes = OVERHEAD_WRITES
-                size = 0
-            writes = writes + step_writes
-            size = size + step_size
+                start, writes, size = end, OVERHEAD_WRITES, 0
+            writes += step_writes
+            size += step_size
         yield tuple(indexes[start:])
 
     async def _run_chunk(self, chunk: Chunk) -> None:
@@ -92,24 +85,19 @@ class EngineBatch:
 
     async def _commit_chunk(self, chunk: Sequence[int]) -> BatchResults:
         if self._failures:  # This chunk could overtake an earlier commit whose outcome is unknown.
-            unsent = Unavailable(
-                "Operation not sent, because an earlier part of the batch failed. Retry the operation."
-            )
-            return [unsent] * len(chunk)
-        record = (
-            IdempotencyRecord(self._idempotency_key and f"{self._idempotency_key}\0{chunk[0]}-{chunk[-1]}")
-            if self._idempotency_key or self._idempotent
-            else None
-        )
+            detail = "Operation not sent, because an earlier part of the batch failed. Retry the operation."
+            return [Unavailable(detail)] * len(chunk)
+        chunk_key = self.idempotency_key and f"{self.idempotency_key}\0{chunk[0]}-{chunk[-1]}"
+        record = IdempotencyRecord(chunk_key) if chunk_key or self.idempotent else None
         groups = [[self._steps[index]] for index in chunk]
         try:
-            results = await OptimisticTransaction(copy(self._call), self._leases, groups, self._level, record).run()
+            results = await OptimisticTransaction(copy(self.call), self.leases, groups, self.level, record).run()
         except TooLarge:  # The engine is configured with lower limits than usual, so the caller splits the chunk.
             raise
         except KvstoreError as error:
             failure = error
             if isinstance(error, OutcomeUnknown):  # The caller needs the key of the batch, not that of this commit.
-                failure = self._call.unknown_outcome_error(self._idempotency_key)
+                failure = self.call.unknown_outcome_error(self.idempotency_key)
                 failure.__cause__ = error
             self._failures.append(failure)
             return [failure] * len(chunk)

@@ -9,22 +9,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from kvstore.backends.engines.engine import Cell, Engine, Write
+from kvstore import errors
+from kvstore.backends.engines.engine import Cell, Compacted, Engine, Write
+from kvstore.backends.engines.layout import DELETED
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.scheduling import timers
+from kvstore.backends.store import TEMPORARY_ERRORS
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.runtime.backoff import BackoffSchedule
-from kvstore.errors import (
-    DiskFull,
-    KvstoreError,
-    NoNodeReachable,
-    OutcomeUnknown,
-    Overloaded,
-    QuorumUnavailable,
-    ReadTimedOut,
-    Unavailable,
-)
 from kvstore.storage.unpatched import monotonic
 from kvstore.values import Receipt
 
@@ -47,8 +40,6 @@ Another attempt would probably time out, which would turn a clean failure into a
 """
 CONCURRENCY_MAX = 16
 """The maximum number of requests that one call sends to the engine at the same time."""
-RETRYABLE_ERRORS = (Unavailable, NoNodeReachable, OutcomeUnknown)
-"""The engine errors after which another attempt may succeed."""
 
 
 @dataclass
@@ -101,8 +92,23 @@ class EngineCall:
             try:
                 await self._ensure_ready()
                 return await self._attempt(self._attempt_timeout_s, work(*arguments, **keywords))
-            except RETRYABLE_ERRORS as error:
+            except TEMPORARY_ERRORS as error:
                 await self._back_off(error)
+
+    async def retry_at_revision(self, read: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
+        """Retry a read at a fixed revision. A compacted revision never comes back, so Compacted is raised at once."""
+
+        async def attempt() -> T:
+            try:
+                return await read(*arguments, **keywords)
+            except Compacted as error:
+                raise Compacted(error.detail, is_lasting=True) from None
+
+        return await self.retry(attempt)
+
+    async def current_revision(self) -> int:
+        """Return the revision of the engine's latest commit, from a linearizable read."""
+        return (await self.retry(self.engine.read, [DELETED])).revision
 
     async def read_cell(self, key: bytes) -> Cell | None:
         """Read one key with a linearizable read. Return None if the key does not exist."""
@@ -124,8 +130,8 @@ class EngineCall:
         attempt_timeout_s = self._attempt_timeout_s + sending_s if is_retry_safe else self.remaining_s
         try:
             revision = await self._attempt(attempt_timeout_s, self.engine.commit(expected, writes))
-        except RETRYABLE_ERRORS as error:
-            self.is_outcome_unknown |= isinstance(error, OutcomeUnknown)
+        except TEMPORARY_ERRORS as error:
+            self.is_outcome_unknown |= isinstance(error, errors.OutcomeUnknown)
             if self.is_outcome_unknown and not is_retry_safe:
                 raise
             await self._back_off(error)
@@ -143,23 +149,20 @@ class EngineCall:
         """Wrap a call's commits, and turn any error into OutcomeUnknown once a commit may have been applied."""
         try:
             yield
-        except KvstoreError as error:
+        except errors.KvstoreError as error:
             if not self.is_outcome_unknown:
                 raise
             raise self.unknown_outcome_error(idempotency_key) from error
 
-    def unknown_outcome_error(self, idempotency_key: str | None) -> OutcomeUnknown:
+    def unknown_outcome_error(self, idempotency_key: str | None) -> errors.OutcomeUnknown:
         """Return the error for a write that the engine has not confirmed. It tells the caller how to find out more."""
-        advice = "Read the data before you retry."
-        if idempotency_key:
-            advice = (
-                f"To find out, repeat the same request within ten minutes with the idempotency key {idempotency_key}"
-            )
+        repeat = f"To find out, repeat the same request within ten minutes with the idempotency key {idempotency_key}"
+        advice = repeat if idempotency_key else "Read the data before you retry."
         detail = (
             f"Outcome unknown: {self.name} did not confirm the write in time, so the write may or may not have been "
             f"applied. {advice}"
         )
-        return OutcomeUnknown(detail, idempotency_key=idempotency_key)
+        return errors.OutcomeUnknown(detail, idempotency_key=idempotency_key)
 
     def receipt(self, level: Level) -> Receipt:
         """Build the Receipt for a result, which reports the consistency level and how many replicas had to respond."""
@@ -172,9 +175,9 @@ class EngineCall:
             await self._attempt(self._attempt_timeout_s, self.engine.ready())
             if self.layout_version is not None and self.layout_version.needs_check:
                 await self._attempt(self._attempt_timeout_s, self.layout_version.check(self.engine))
-        except OutcomeUnknown as error:
+        except errors.OutcomeUnknown as error:
             detail = f"Timeout connecting to {self.name}. Nothing was sent. Check that its members are running."
-            raise NoNodeReachable(detail, is_silent=True) from error
+            raise errors.NoNodeReachable(detail, is_silent=True) from error
 
     async def _attempt(self, attempt_timeout_s: float, work: Awaitable[T]) -> T:
         try:
@@ -182,33 +185,30 @@ class EngineCall:
                 return await work
         except TimeoutError:
             self._attempt_timeout_s = attempt_timeout_s * 1.5
-            raise OutcomeUnknown("the server did not respond in time") from None
+            raise errors.OutcomeUnknown("the server did not respond in time") from None
 
-    async def _back_off(self, error: KvstoreError) -> None:
+    async def _back_off(self, error: errors.KvstoreError) -> None:
         """Pause before the next attempt. Raise the call's final error if `error` is permanent or no time is left."""
-        is_refused = isinstance(error, NoNodeReachable) and "is_silent" not in error.fields
-        if (
-            isinstance(error, DiskFull)
-            or error.fields.get("is_lasting")
-            or (is_refused and not self.retries_unreachable)
-        ):
+        is_refused = isinstance(error, errors.NoNodeReachable) and "is_silent" not in error.fields
+        is_permanent = isinstance(error, errors.DiskFull) or error.fields.get("is_lasting")
+        if is_permanent or (is_refused and not self.retries_unreachable):
             raise error
         if self.remaining_s > 2 * self._pause_s:
             await timers.sleep(BACKOFF.with_jitter(self._pause_s, random.uniform))
             self._pause_s = BACKOFF.next_delay_s(self._pause_s)
-        elif isinstance(error, OutcomeUnknown):
+        elif isinstance(error, errors.OutcomeUnknown):
             detail = (
                 f"Timeout: the request to {self.name} did not succeed within {self.timeout_s:g} s ({error}). "
                 "Nothing was changed. Try again."
             )
-            raise (ReadTimedOut if self.is_read else QuorumUnavailable)(detail) from error
+            raise (errors.ReadTimedOut if self.is_read else errors.QuorumUnavailable)(detail) from error
         else:
             raise error
 
 
-def contention_error() -> Overloaded:
+def contention_error() -> errors.Overloaded:
     """Return the error for a call that ran out of time because other calls kept changing the same keys."""
-    return Overloaded("Timeout: other requests kept changing the same keys. Nothing was written. Try again.")
+    return errors.Overloaded("Timeout: other requests kept changing the same keys. Nothing was written. Try again.")
 
 
 async def map_concurrently(work: Callable[[Any], Awaitable[T]], items: Iterable[Any]) -> dict[Any, T]:

@@ -6,32 +6,23 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from kvstore.api.copy_state import (
-    MARKS_KEY,
-    Lineage,
-    Mark,
-    MarkTable,
-    decode_records,
-    records_key,
-    with_next_mark,
-    with_record,
-)
+from kvstore.api.copy_state import MARKS_KEY, Lineage, Mark, MarkTable, with_next_mark
+from kvstore.backends.copy_state import LocalSourceRecords
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Compacted, Write
-from kvstore.backends.engines.restore_detection import read_history
 from kvstore.errors import DiskFull, NotAllowed
 
 MARKS = layout.RESERVED + MARKS_KEY
 
 
-class EngineCopyState:
+class EngineCopyState(LocalSourceRecords):
     """Implements CopyState for an engine, and also reads the engine's history."""
 
     def __init__(self, new_call: Callable[..., EngineCall], prefix: str) -> None:
+        super().__init__(layout.RESERVED, prefix)
         self._new_call = new_call
         self._prefix = prefix
-        self._records_key = layout.RESERVED + records_key(prefix)
 
     async def lineage(self, mark_after: Mark | None = None) -> Lineage:
         if mark_after is not None:
@@ -50,19 +41,15 @@ class EngineCopyState:
         """Return a hash of the state that these keys had at a revision, or None if that revision is compacted."""
         call = self._new_call(is_read=True)
         try:
-            found = await read_history(call, call.engine.read, [key.encode() for key in keys], at=revision)
+            found = await call.retry_at_revision(call.engine.read, [key.encode() for key in keys], at=revision)
         except Compacted:
             return None
-        return layout.digest(
-            b"".join(b"%b\0%d\0%d\0%b" % (key, at, len(value), value) for key, value, at, _ in sorted(found.cells))
-        )
+        states = (b"%b\0%d\0%d\0%b" % (key, at, len(value), value) for key, value, at, _ in sorted(found.cells))
+        return layout.digest(b"".join(states))
 
-    async def records(self) -> dict[str, str]:
-        cell = await self._new_call(is_read=True).read_cell(self._records_key)
-        return decode_records(cell.value if cell else None)
-
-    async def save_record(self, copy_id: str, record: str) -> None:
-        await self._update(self._records_key, partial(with_record, copy_id, record))
+    async def _get(self, key: bytes) -> bytes | None:
+        cell = await self._new_call(is_read=True).read_cell(key)
+        return cell.value if cell else None
 
     async def _update(self, key: bytes, change: Callable[[bytes | None], bytes | None]) -> None:
         call = self._new_call()

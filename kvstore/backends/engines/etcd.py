@@ -19,19 +19,10 @@ from kvstore.api.connection_problems import PROTOCOL, combined_problem_fields
 from kvstore.backends.cluster.transport.connection_errors import IF_NO_TLS
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
+from kvstore.backends.engines import etcd_gateway as gateway
 from kvstore.backends.engines.address import Address
 from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, Write
-from kvstore.backends.engines.etcd_gateway import (
-    LeaseEnded,
-    LoginEnded,
-    MessageTooLarge,
-    WatchDecoder,
-    decode_cell,
-    decode_response,
-    encode_comparison,
-    encode_write,
-    response_revision,
-)
+from kvstore.backends.engines.etcd_gateway import LeaseEnded, LoginEnded, MessageTooLarge, decode_cell
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.race import Race
@@ -139,15 +130,15 @@ class Etcd:
                     raise
                 continue
             cells += [decode_cell(kv) for item in response["responses"] for kv in item["response_range"].get("kvs", ())]
-            at = at or response_revision(response)
-            start = start + len(chunk)
+            at = at or gateway.response_revision(response)
+            start += len(chunk)
         return Found(cells, at)
 
     async def _read_one_by_one(self, keys: Sequence[bytes], is_strong: bool, at: int) -> Found:
         cells: list[Cell] = []
         for key in keys:
             found = await self.scan(key, key + b"\0", 1, is_strong=is_strong, at=at)
-            cells = cells + found.cells
+            cells += found.cells
             at = found.revision
         return Found(cells, at)
 
@@ -167,7 +158,7 @@ class Etcd:
         options = {"serializable": not is_strong, "revision": at, "keys_only": not with_values}
         response = await self._range({"key": first, "range_end": stop, **options}, limit, is_strong)
         cells = [*map(decode_cell, response.get("kvs", ()))]
-        revision = at or response_revision(response)
+        revision = at or gateway.response_revision(response)
         if response.get("more"):
             following = cells[-1].key + b"\0"
             stride = 1
@@ -199,10 +190,10 @@ class Etcd:
 
     async def commit(self, expected: Mapping[bytes, int], writes: Sequence[Write]) -> int | None:
         """Apply the writes in one etcd transaction that compares the `mod_revision` of each expected key."""
-        compare = [encode_comparison(key, revision) for key, revision in expected.items()]
+        compare = [gateway.encode_comparison(key, revision) for key, revision in expected.items()]
         before = self._revision
         try:
-            response = await self._call("kv/txn", {"compare": compare, "success": [*map(encode_write, writes)]})
+            response = await self._call("kv/txn", {"compare": compare, "success": [*map(gateway.encode_write, writes)]})
         except LeaseEnded:
             return None
         except errors.Unsupported as not_found:  # ready() has reached etcd here, so a proxy has sent the 404.
@@ -211,7 +202,7 @@ class Etcd:
             if await self._is_unchanged(writes[-1].key, before):
                 raise
             raise errors.OutcomeUnknown("etcd has run out of space") from full
-        return response_revision(response) if response.get("succeeded") else None
+        return gateway.response_revision(response) if response.get("succeeded") else None
 
     async def _is_unchanged(self, key: bytes, since: int) -> bool:
         with suppress(errors.KvstoreError):
@@ -230,10 +221,9 @@ class Etcd:
         request = {"create_request": {**span, "start_revision": after, "prev_kv": True, "fragment": True}}
         try:
             async with self._handling_errors(member), AsyncExitStack() as stack:
-                response = await self._while_alive(
-                    member, stack.enter_async_context(self._post(member, "watch", request))
-                )
-                decoder = WatchDecoder()
+                opening = stack.enter_async_context(self._post(member, "watch", request))
+                response = await self._while_alive(member, opening)
+                decoder = gateway.WatchDecoder()
                 while (chunk := await self._next_chunk(member, response)) != b"":
                     changes = decoder.feed(chunk) if chunk else []
                     if changes or chunk is None or decoder.is_idle:
@@ -294,11 +284,11 @@ class Etcd:
             async with self._handling_errors(member), self._post(member, path, request, needs_leader) as response:
                 date = response.headers.get("Date", "")
                 self.clock_offset_ms = corrected_offset_ms(self.clock_offset_ms, date, sent_ms)
-                result = decode_response(await response.read())
+                result = gateway.decode_response(await response.read())
         except asyncio.CancelledError:
             self._fail_over_from(member)
             raise
-        self._revision = max(self._revision, response_revision(result))
+        self._revision = max(self._revision, gateway.response_revision(result))
         self.cluster_id = str(result.get("header", {}).get("cluster_id", self.cluster_id))
         return result
 
@@ -333,14 +323,12 @@ class Etcd:
             raise
         except errors.NoNodeReachable as fault:
             self._lose_connection(member, token)
-            raise errors.Unavailable(
-                f"Cannot connect to {url_of(member)} ({fault}). Nothing was sent. Try again."
-            ) from fault
+            detail = f"Cannot connect to {url_of(member)} ({fault}). Nothing was sent. Try again."
+            raise errors.Unavailable(detail) from fault
         except (aiohttp.ClientError, OSError) as error:
             self._lose_connection(member, token)
-            raise errors.OutcomeUnknown(
-                f"the connection to {url_of(member)} was lost before the response was complete"
-            ) from error
+            detail = f"the connection to {url_of(member)} was lost before the response was complete"
+            raise errors.OutcomeUnknown(detail) from error
 
     def _lose_connection(self, member: str, token: str | None) -> None:
         """Fail over, and log in again. An etcd that is back in an earlier state never responds to a later login."""
@@ -391,9 +379,8 @@ class Etcd:
             response = await self._http.send(member, "GET", "/version", PROBE_TIMEOUT_S, with_token=False)
         except errors.KvstoreError as error:
             return error
-        return (
-            None if b"etcdserver" in response.body else errors.NoNodeReachable("the server at this address is not etcd")
-        )
+        is_etcd = b"etcdserver" in response.body
+        return None if is_etcd else errors.NoNodeReachable("the server at this address is not etcd")
 
     async def _while_alive(self, member: str, work: Awaitable[T]) -> T:
         """Wait for `work` while the member responds to probes. Raise TimeoutError if the member stops responding."""
@@ -409,17 +396,14 @@ class Etcd:
                 task.exception()  # Retrieve the exception, so that asyncio does not log it after a timeout.
 
     async def _require_alive(self, member: str) -> None:
-        async with timers.timeout(
-            WATCH_IDLE_S + min(4 * self._probe_s, PROBE_TIMEOUT_S)
-        ):  # The member may be far away.
+        async with timers.timeout(WATCH_IDLE_S + min(4 * self._probe_s, PROBE_TIMEOUT_S)):  # It may be far away.
             if await self._probe(member):
                 raise TimeoutError
 
     def _user_and_password(self) -> tuple[str, str]:
         user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
         if self._address.user:
-            user = self._address.user
-            password = self._address.password
+            user, password = self._address.user, self._address.password
         return user, password or os.environ.get("ETCDCTL_PASSWORD", "")
 
     async def _log_in(self) -> str:

@@ -33,13 +33,11 @@ class MessageTooLarge(errors.TooLarge):
 
 
 _LOGIN_ADVICE = "Use the address etcd://USER:PASSWORD@HOST, or set ETCDCTL_USER to USER:PASSWORD."
+_QUORUM_ADVICE = "Check that a majority of the etcd members are up and connected."
 _REQUEST_TOO_LARGE = errors.TooLarge, "Send a smaller request, or raise etcd's --max-request-bytes."
 _NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
     # A proxy may use the next two phrases after it has forwarded a request, so they need etcd's prefix.
-    "etcdserver: no leader": (
-        errors.QuorumUnavailable,
-        "Check that a majority of the etcd members are up and connected.",
-    ),
+    "etcdserver: no leader": (errors.QuorumUnavailable, _QUORUM_ADVICE),
     "etcdserver: too many requests": (errors.Overloaded, "Try again later."),
     "future revision": (errors.Unavailable, "Try again."),
     "not supported for learner": (errors.Unavailable, "List only voting members in the address."),
@@ -87,9 +85,8 @@ def decode_response(body: bytes | bytearray) -> Any:
 def _error(message: str) -> errors.KvstoreError:
     for fragment, (kind, advice) in _NOT_APPLIED_ERRORS.items():
         if fragment in message:
-            detail = (
-                f'etcd rejected the request: "{message.rpartition("etcdserver: ")[2]}". Nothing was changed. {advice}'
-            )
+            reason = message.rpartition("etcdserver: ")[2]
+            detail = f'etcd rejected the request: "{reason}". Nothing was changed. {advice}'
             return kind(detail, code="unauthenticated" if advice == _LOGIN_ADVICE else None)
     return errors.OutcomeUnknown(message)
 
@@ -155,9 +152,8 @@ class WatchDecoder:
 
 def _changes(result: Any) -> Iterator[Change]:
     if result.get("canceled"):
-        raise _error(
-            "the revision has been compacted" if "compact_revision" in result else result.get("cancel_reason", "")
-        )
+        is_compacted = "compact_revision" in result
+        raise _error("the revision has been compacted" if is_compacted else result.get("cancel_reason", ""))
     for event in result.get("events", ()):
         key, value, revision, lease = decode_cell(event["kv"])
         before = decode_cell(event["prev_kv"]) if "prev_kv" in event else None

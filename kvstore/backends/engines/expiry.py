@@ -117,9 +117,7 @@ class ExpiryTracker:
         await self._scan(due_ms)
         due = {key: at for key, (end_ms, at) in self._pending.items() if end_ms <= due_ms and at <= position}
         # The watch may lag behind the engine. A value whose TTL was extended in time has a newer revision by now.
-        stored = await map_concurrently(
-            lambda key: self._call.retry(self._current_revision, key), islice(due, LIST_LIMIT_MAX)
-        )
+        stored = await map_concurrently(self._stored_revision, islice(due, LIST_LIMIT_MAX))
         for key in stored:
             del self._pending[key]
         expired = {key: revision for key, revision in sorted(stored.items()) if revision == due[key]}
@@ -127,8 +125,8 @@ class ExpiryTracker:
         self._next_poll_s = monotonic() + POLL_S
         return [Event(key.decode(), "expire", version_text(at), None, event_id) for key, at in expired.items()]
 
-    async def _current_revision(self, key: bytes) -> int:
-        found = await self._call.engine.scan(key, key + b"\0", 1, with_values=False)
+    async def _stored_revision(self, key: bytes) -> int:
+        found = await self._call.retry(self._call.engine.scan, key, key + b"\0", 1, with_values=False)
         return found.cells[0].revision if found.cells else 0
 
     async def _scan(self, due_ms: int) -> None:
@@ -155,10 +153,9 @@ class ExpiryTracker:
         if 0 < end_ms < self._rescan_at_ms and self._reported.get(key) != metadata_cell.revision:
             self._pending[key] = end_ms, metadata_cell.revision
             if len(self._pending) > 2 * TRACKED_MAX:
-                *kept, (_, (first_dropped_ms, _)) = heapq.nsmallest(
-                    TRACKED_MAX + 1, self._pending.items(), key=lambda item: item[1]
-                )
-                self._pending = dict(kept)
+                earliest = heapq.nsmallest(TRACKED_MAX + 1, self._pending.items(), key=lambda item: item[1])
+                _, (first_dropped_ms, _) = earliest.pop()
+                self._pending = dict(earliest)
                 self._rescan_at_ms = min(self._rescan_at_ms, first_dropped_ms)
         return end_ms
 
@@ -173,11 +170,7 @@ class ExpiryTracker:
             if put.revision <= self._start_revision and (put.key, put.revision) not in stored:
                 replaced[put.revision].append(put.key)
         found = await map_concurrently(lambda at: self._read_metadata(replaced[at], at), replaced)
-        return {
-            key_and_revision: metadata_cell
-            for metadata_cells in found.values()
-            for key_and_revision, metadata_cell in metadata_cells.items()
-        }
+        return {written: cell for cells in found.values() for written, cell in cells.items()}
 
     async def _read_metadata(self, keys: Iterable[bytes], at: int) -> _MetadataCells:
         async def read() -> list[Cell]:
@@ -187,7 +180,4 @@ class ExpiryTracker:
             return []
 
         metadata_keys = [METADATA + key for key in keys]
-        return {
-            (metadata_cell.key.removeprefix(METADATA), metadata_cell.revision): metadata_cell
-            for metadata_cell in await self._call.retry(read)
-        }
+        return {(cell.key.removeprefix(METADATA), cell.revision): cell for cell in await self._call.retry(read)}

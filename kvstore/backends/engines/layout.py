@@ -62,14 +62,21 @@ def value_metadata(cell: Cell, other_cells: Mapping[bytes, Cell]) -> ValueMetada
     `other_cells` contains the metadata keys, which must have been read at the same revision as the value.
     """
     metadata = other_cells.get(METADATA + cell.key)
-    return (
-        decode(metadata, ValueMetadata) if metadata is not None and metadata.revision == cell.revision else NO_METADATA
-    )
+    if metadata is None or metadata.revision != cell.revision:
+        return NO_METADATA
+    return decode(metadata, ValueMetadata)
 
 
 def key_range(prefix: bytes) -> tuple[bytes, bytes]:
     """Return the start (inclusive) and the end (exclusive) of the range of keys with a prefix."""
     return prefix or b"\x01", end_of_prefix(prefix) or b"\xff"
+
+
+def unreserved_ranges(first: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the parts of a key range that lie before and after the reserved prefix, unless they are empty."""
+    reserved, after_reserved = key_range(RESERVED)
+    parts = (first, min(end, reserved)), (max(first, after_reserved), end)
+    return [(low, high) for low, high in parts if low < high]
 
 
 def lock_prefix(prefix: str) -> bytes:

@@ -60,8 +60,7 @@ class LayoutVersion:
         if not self._is_missing:
             return
         self._is_missing = False
+        write = Write(layout.FORMAT, msgspec.json.encode(_StoredVersion(VERSION)))
         with suppress(KvstoreError, TimeoutError):
             async with timers.timeout(timeout_s):
-                await engine.commit(
-                    {layout.FORMAT: 0}, [Write(layout.FORMAT, msgspec.json.encode(_StoredVersion(VERSION)))]
-                )
+                await engine.commit({layout.FORMAT: 0}, [write])

@@ -11,22 +11,25 @@ import asyncio
 from collections import deque
 from collections.abc import Collection, Iterable
 from contextlib import aclosing, suppress
+from functools import partial
 from itertools import groupby, takewhile
 
 import msgspec
 
 from kvstore.api.error_mapping import lock_held_error
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.calls import BACKOFF, RETRYABLE_ERRORS, EngineCall, map_concurrently
+from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Write
 from kvstore.backends.engines.reads import scan_all
 from kvstore.backends.engines.server_clock import wall_ms
+from kvstore.backends.local_ops import describe_lock
 from kvstore.backends.scheduling import timers
+from kvstore.backends.store import TEMPORARY_ERRORS
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire, after_break
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
 from kvstore.storage.unpatched import monotonic
-from kvstore.values import Holder, LockInfo
+from kvstore.values import LockInfo
 
 WAITER_LEASE_S = 4.0
 """The lease duration of a waiter's key in a lock's queue, which is how long a dead waiter can block the queue."""
@@ -57,17 +60,10 @@ class LockSnapshot:
 
     async def info(self, call: EngineCall) -> LockInfo:
         """Describe the lock, which must have a holder. The remaining time of each lease comes from the engine."""
-        remaining_s = await map_concurrently(
-            lambda key: call.retry(call.engine.left_s, self.claims[key].lease), self.held
-        )
-        holders = tuple(
-            Holder(grant.owner, grant.fence, grant.ttl_ms / 1000, remaining_s[key]) for key, grant in self.held.items()
-        )
-        first = holders[0]
-        state = self.state
-        return LockInfo(
-            self.name, first.owner, state.fence, first.ttl, first.expires_in, len(self.queue), state.permits, holders
-        )
+        leases = {grant: self.claims[key].lease for key, grant in self.held.items()}
+        left_s = await map_concurrently(partial(call.retry, call.engine.left_s), leases.values())
+        holders = {grant: left_s[lease] for grant, lease in leases.items()}
+        return describe_lock(self.name, self.state, holders, len(self.queue))
 
 
 async def list_held_locks(call: EngineCall, prefix: bytes) -> list[LockInfo]:
@@ -131,7 +127,7 @@ class EngineLockWaiter:
                     try:
                         if (outcome := await self._step()) is not None:
                             break
-                    except RETRYABLE_ERRORS as error:
+                    except TEMPORARY_ERRORS as error:
                         self.was_reached |= not isinstance(error, NoNodeReachable)
                         if not self.was_reached or self._remaining_s <= 0:
                             raise
@@ -145,18 +141,14 @@ class EngineLockWaiter:
             raise outcome
         return outcome
 
-    async def cancel(self) -> bool:
-        """Withdraw a lock request by revoking its leases. Return False if the engine is unavailable.
+    async def cancel(self) -> None:
+        """Withdraw a lock request by revoking its leases.
 
         This deletes the request's key from the lock's holders or queue, and makes its commits that are still in flight
         fail.
         """
         self._call.reset_deadline()
-        try:
-            await map_concurrently(lambda lease: self._call.retry(self._engine.revoke, lease), self._leases)
-        except KvstoreError as error:
-            return not isinstance(error, RETRYABLE_ERRORS)
-        return True
+        await map_concurrently(partial(self._call.retry, self._engine.revoke), self._leases)
 
     @property
     def _remaining_s(self) -> float:
@@ -202,9 +194,8 @@ class EngineLockWaiter:
         if not lock.held:
             return lock_held_error(None, permits, permits, 0)
         info = await lock.info(self._call)
-        return lock_held_error(
-            info.holder, info.permits, permits, min(holder.expires_in or 0 for holder in info.holders)
-        )
+        retry_after_s = min(holder.expires_in or 0 for holder in info.holders)
+        return lock_held_error(info.holder, info.permits, permits, retry_after_s)
 
     async def _wait_for_change(self, claim_keys: list[bytes]) -> None:
         """Wait until the key of one of the given lock holders or waiters changes.
@@ -220,10 +211,9 @@ class EngineLockWaiter:
         self._call.reset_deadline()
 
     async def _watch(self) -> None:
+        first, end = layout.key_range(self._state_key)
         with suppress(KvstoreError):
-            async with aclosing(
-                self._engine.changes(*layout.key_range(self._state_key), self._last_revision)
-            ) as stream:
+            async with aclosing(self._engine.changes(first, end, self._last_revision)) as stream:
                 async for changes in stream:
                     for change in changes:
                         self._changed_keys.put_nowait(change.key)

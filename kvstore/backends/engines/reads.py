@@ -15,7 +15,7 @@ from kvstore.backends import snapshots
 from kvstore.backends.engines import expiry, layout
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Compacted, Engine, Found
-from kvstore.backends.engines.layout import METADATA, RESERVED
+from kvstore.backends.engines.layout import METADATA
 from kvstore.backends.engines.reverse_scan import start_of_last_keys
 from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.cluster.model.consistency import Level
@@ -50,21 +50,20 @@ async def build_records(
     foreign_leases = {cell.lease for cell, metadata in with_metadata if cell.lease and not metadata.expires_at_ms}
     remaining_s = await map_concurrently(partial(call.retry, call.engine.left_s), foreign_leases)
     ends_ms = {lease: call.now_ms() + int(seconds * 1000) for lease, seconds in remaining_s.items()}
-    return {
-        key: Record(
-            revision, revision, False, value, metadata.content_type, metadata.expires_at_ms or ends_ms.get(lease, 0)
-        )
-        for (key, value, revision, lease), metadata in with_metadata
-    }
+    records = {}
+    for (key, value, revision, lease), metadata in with_metadata:
+        expires_at_ms = metadata.expires_at_ms or ends_ms.get(lease, 0)
+        records[key] = Record(revision, revision, False, value, metadata.content_type, expires_at_ms)
+    return records
 
 
 async def scan_all(
-    engine: Engine, first: bytes, end: bytes, *, is_strong: bool = True, at: int = 0, scan_limit: int = LIST_LIMIT_MAX
+    engine: Engine, first: bytes, end: bytes, *, is_strong: bool = True, at: int = 0, limit: int = LIST_LIMIT_MAX
 ) -> Found:
-    """Read all keys from `first` (inclusive) to `end` (exclusive) at one revision, in as many scans as necessary."""
+    """Read all keys from `first` (inclusive) to `end` (exclusive) at one revision, in scans of `limit` keys."""
     cells: list[Cell] = []
     while True:
-        found = await engine.scan(first, end, scan_limit, is_strong=is_strong, at=at)
+        found = await engine.scan(first, end, limit, is_strong=is_strong, at=at)
         cells += found.cells
         at = found.revision
         if found.next is None:
@@ -119,7 +118,7 @@ class PageScanner:
             # A page that has already skipped many keys reads ahead as many, because it will probably skip more.
             scan_limit = min(keys_that_fit, max(wanted, scanned - len(entries)), self._scan_keys_max)
             if cursor.is_reverse:
-                if (start := await start_of_last_keys(self._probe, *span, scan_limit)) is None:
+                if (start := await start_of_last_keys(partial(self._retry, self._scan), *span, scan_limit)) is None:
                     cursor.pass_range(*span)
                     continue
                 span = start, span[1]
@@ -156,47 +155,32 @@ class PageScanner:
             cursor.pass_range(cursor.first, cursor.end)
         if cursor.after is not None and self._call.remaining_s < self._call.timeout_s / 2:
             return None
-        if not (spans := self._remaining_spans()):
+        if not (spans := layout.unreserved_ranges(cursor.first, cursor.end)):
             return None
         first, end = spans[-1 if cursor.is_reverse else 0]
         while self._near_ends and self._near_ends[-1] <= first:
             self._near_ends.pop()
         return first, min([end, *self._near_ends[-1:]])
 
-    def _remaining_spans(self) -> list[Span]:
-        """Return the key ranges that remain to be scanned, before and after the reserved prefix."""
-        cursor = self._cursor
-        reserved, after_reserved = layout.key_range(RESERVED)
-        spans = (cursor.first, min(cursor.end, reserved)), (max(cursor.first, after_reserved), cursor.end)
-        return [(first, end) for first, end in spans if first < end]
-
     def _next_after(self) -> str | None:
-        return self._cursor.next if self._remaining_spans() else None
+        return self._cursor.next if layout.unreserved_ranges(self._cursor.first, self._cursor.end) else None
 
     async def _retry(self, scan: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Retry a scan like EngineCall.retry(), but end a snapshot whose revision has been compacted."""
+        if self._moment is None:
+            return await self._call.retry(scan, *arguments)
+        try:
+            return await self._call.retry_at_revision(scan, *arguments)
+        except Compacted as error:
+            raise snapshots.gone_error(f"{self._call.name} has compacted the revision of the snapshot.") from error
 
-        async def attempt() -> T:
-            try:
-                return await scan(*arguments)
-            except Compacted as error:
-                if self._moment is None:
-                    raise
-                raise snapshots.gone_error(f"{self._call.name} has compacted the revision of the snapshot.") from error
-
-        return await self._call.retry(attempt)
-
-    async def _probe(self, first: bytes, end: bytes, limit: int) -> Found:
-        return await self._retry(self._scan_without_values, first, end, limit)
-
-    async def _scan_without_values(self, first: bytes, end: bytes, limit: int) -> Found:
-        return await self._call.engine.scan(
-            first, end, limit, is_strong=self._is_strong, at=self._at, with_values=False
-        )
+    async def _scan(self, first: bytes, end: bytes, limit: int, with_values: bool = False) -> Found:
+        engine = self._call.engine
+        return await engine.scan(first, end, limit, is_strong=self._is_strong, at=self._at, with_values=with_values)
 
     async def _scan_keys(self, span: Span, limit: int) -> tuple[Found, dict[bytes, Cell]]:
         """Scan keys without their values, and read metadata only for keys that have a lease and so can expire."""
-        found = await self._scan_without_values(*span, limit)
+        found = await self._scan(*span, limit)
         try:
             return found, await self._read_metadata([cell for cell in found.cells if cell.lease], found.revision)
         except NotAllowed:  # A user who may not read metadata can still count keys.
@@ -209,13 +193,12 @@ class PageScanner:
         """
         if self._cursor.is_reverse and limit > self._scan_keys_max:
             return None
-        engine = self._call.engine
         limit = min(limit, self._scan_keys_max)
         try:
             if self._cursor.is_reverse:
-                found = await scan_all(engine, *span, is_strong=self._is_strong, at=self._at, scan_limit=limit)
+                found = await scan_all(self._call.engine, *span, is_strong=self._is_strong, at=self._at, limit=limit)
             else:
-                found = await engine.scan(*span, limit, is_strong=self._is_strong, at=self._at, with_values=True)
+                found = await self._scan(*span, limit, with_values=True)
         except (asyncio.CancelledError, OutcomeUnknown):  # The response may be too large to arrive in time.
             self._scan_keys_max = max(1, limit // FIRST_SCAN_KEYS)
             raise
@@ -238,11 +221,8 @@ class PageScanner:
         cursor = self._cursor
         visible = [cell for cell in found.cells if layout.is_visible(cell.key)]
         if skipped := len(found.cells) - len(visible):
-            log.warning(
-                "Skipped %d keys in %s that are not valid UTF-8, are too long, or contain a NUL byte",
-                skipped,
-                self._call.name,
-            )
+            message = "Skipped %d keys in %s that are not valid UTF-8, are too long, or contain a NUL byte"
+            log.warning(message, skipped, self._call.name)
         now_ms = self._moment.now_ms if self._moment else self._call.now_ms()
         listed: list[Cell] = []
         subtree = None

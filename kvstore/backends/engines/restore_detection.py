@@ -8,14 +8,14 @@ a revision, it reads the prefix at that revision and compares the two fingerprin
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
-from kvstore.backends.engines.engine import Cell, Change, Compacted, Found
+from kvstore.backends.engines.engine import Cell, Change, Compacted
 
 
 class PrefixFingerprint(NamedTuple):
@@ -56,23 +56,19 @@ async def read_fingerprint(call: EngineCall, prefix: bytes, revision: int) -> Pr
 
     Each scan gets the call's full timeout.
     """
-    first, end = layout.key_range(prefix)
-    reserved, after_reserved = layout.key_range(layout.RESERVED)
-    keys_hash = 0
-    values_hash = 0
-    for low, high in ((first, min(end, reserved)), (max(first, after_reserved), end)):
+    scan = call.engine.scan
+    keys_hash = values_hash = 0
+    for low, high in layout.unreserved_ranges(*layout.key_range(prefix)):
         start: bytes | None = low
         while start is not None and start < high:
             call.reset_deadline()
-            found = await read_history(
-                call, call.engine.scan, start, high, LIST_LIMIT_MAX, at=revision, with_values=False
-            )
+            found = await call.retry_at_revision(scan, start, high, LIST_LIMIT_MAX, at=revision, with_values=False)
             cells = [cell for cell in found.cells if layout.is_visible(cell.key)]
             start = found.next
             for cell in cells:
                 keys_hash ^= _key_hash(cell.key, cell.revision)
             if newest := [cell.key for cell in cells if cell.revision == revision]:
-                for cell in (await read_history(call, call.engine.read, newest, at=revision)).cells:
+                for cell in (await call.retry_at_revision(call.engine.read, newest, at=revision)).cells:
                     values_hash ^= _value_hash(cell.key, cell.value)
     return PrefixFingerprint(revision, keys_hash, values_hash)
 
@@ -86,7 +82,7 @@ async def with_previous_values(call: EngineCall, changes: list[Change]) -> list[
     if not keys or getattr(call.engine, "reports_previous_values", False) or changes[0].revision == 1:
         return changes
     try:
-        found = await read_history(call, call.engine.read, keys, at=changes[0].revision - 1)
+        found = await call.retry_at_revision(call.engine.read, keys, at=changes[0].revision - 1)
     except Compacted:  # The fingerprint may now be wrong, which only makes the watch list its keys when it resumes.
         return changes
     cells: dict[bytes, Cell | None] = {cell.key: cell for cell in found.cells}
@@ -95,20 +91,6 @@ async def with_previous_values(call: EngineCall, changes: list[Change]) -> list[
         completed.append(change._replace(before=change.before or cells.get(change.key)))
         cells[change.key] = None if change.value is None else Cell(change.key, change.value, change.revision)
     return completed
-
-
-async def read_history(
-    call: EngineCall, read: Callable[..., Awaitable[Found]], *arguments: Any, **keywords: Any
-) -> Found:
-    """Read at a fixed revision. A compacted revision never comes back, so that error is not retried."""
-
-    async def attempt() -> Found:
-        try:
-            return await read(*arguments, **keywords)
-        except Compacted as error:
-            raise Compacted(error.detail, is_lasting=True) from None
-
-    return await call.retry(attempt)
 
 
 def _key_hash(key: bytes, revision: int) -> int:

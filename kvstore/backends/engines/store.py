@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from copy import copy
 from functools import partial
@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from kvstore import values
+from kvstore import errors, values
 from kvstore.api import validation
 from kvstore.api.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
@@ -35,7 +35,7 @@ from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.leases import LeaseCache
 from kvstore.backends.engines.reads import Moment, PageScanner
 from kvstore.backends.engines.server_clock import wall_ms
-from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, with_commit_version
+from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, replayed_results
 from kvstore.backends.events import EventBatch
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
@@ -48,17 +48,6 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
-from kvstore.errors import (
-    BadRequest,
-    KvstoreError,
-    LockHeld,
-    NoNodeReachable,
-    NotAllowed,
-    OutcomeUnknown,
-    TooLarge,
-    Unavailable,
-    Unsupported,
-)
 
 REVISION_MAX = 1 << 48
 """A number higher than any revision that an engine such as etcd will ever reach.
@@ -72,12 +61,7 @@ class EngineStore(LocalStore):
     """A store whose data is in an engine such as etcd. The Store protocol documents each method in full."""
 
     def __init__(
-        self,
-        address: Sequence[str],
-        credentials: Credentials,
-        timeout_s: float,
-        idempotent: bool,
-        retries_unreachable: bool,
+        self, address: Sequence[str], credentials: Credentials, timeout_s: float, idempotent: bool, retry: bool
     ) -> None:
         """Parse the address without connecting. Raise ValueError if the address is invalid.
 
@@ -86,13 +70,13 @@ class EngineStore(LocalStore):
             credentials: The TLS settings.
             timeout_s: The default timeout of a call.
             idempotent: Whether every write commits an idempotency record, which makes the write safe to retry.
-            retries_unreachable: Whether a call keeps retrying while all members refuse connections.
+            retry: Whether a call keeps retrying while all members refuse connections.
         """
         super().__init__(timeout_s)
-        self._constructor_arguments = address, credentials, timeout_s, idempotent, retries_unreachable
+        self._constructor_arguments = address, credentials, timeout_s, idempotent, retry
         self._engine_factory, self._address = resolve_engine(address, credentials)
         self._idempotent = idempotent
-        self._retries_unreachable = retries_unreachable
+        self._retries_unreachable = retry
         self._engine: Engine | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -126,7 +110,8 @@ class EngineStore(LocalStore):
         version_filter = VersionFilter(operation.key, options, REVISION_MAX)
         validated = local_ops.validate_operation(operation, self._consistency_level(options))
         (found,) = self._finish(await self._run_transaction([validated], options), options)
-        return await version_filter.apply(found, lambda: self._current_revision(options))
+        timeout_s = options.timeout_s
+        return await version_filter.apply(found, lambda: self._call(timeout_s, is_read=True).current_revision())
 
     async def page(
         self,
@@ -163,7 +148,7 @@ class EngineStore(LocalStore):
         deletes = [local_ops.validate_operation(values.Delete(key), level) for key in keys]
         results = await EngineBatch(call, self._leases, deletes, level, None, self._idempotent).run()
         if (deleted := sum(isinstance(result, values.Written) for result in results)) < len(keys):
-            raise OutcomeUnknown(
+            raise errors.OutcomeUnknown(
                 f"Prefix delete incomplete: {deleted:,} keys were deleted, and others may remain. "
                 "Delete the prefix again.",
                 deleted=deleted,
@@ -193,7 +178,7 @@ class EngineStore(LocalStore):
             if isinstance(item, ValidatedOp):
                 try:
                     await self._check_supported(call, item)
-                except BadRequest as error:
+                except errors.BadRequest as error:
                     checked[index] = error
         if key is not None:  # This comes before any commit, because the key may belong to a different request.
             checked = await self._items_of_first_call(copy(call), key, operations, checked)
@@ -208,10 +193,10 @@ class EngineStore(LocalStore):
         records. The split depends on which operations are invalid, and that can change with the consistency level and
         the engine's settings. The first call therefore stores which operations were invalid.
         """
-        errors = [item if isinstance(item, KvstoreError) else None for item in items]
+        invalid = [item if isinstance(item, errors.KvstoreError) else None for item in items]
         versioned = fingerprints.batch_fingerprint(operations)
-        request = Fingerprints(versioned, legacy.engine_batch(items), is_exhaustive=not any(errors))
-        results = [len(items), *errors] if any(errors) else [len(items)]
+        request = Fingerprints(versioned, legacy.engine_batch(items), is_exhaustive=not any(invalid))
+        results = [len(items), *invalid] if any(invalid) else [len(items)]
         first_results = await self._store_record(call, IdempotencyRecord(key, request), results)
         if not first_results:  # An older release wrote the record, and found the same operations invalid.
             return items
@@ -219,9 +204,6 @@ class EngineStore(LocalStore):
             error or local_ops.validate_operation(operation, Level.STRONG)
             for operation, error in zip_longest(operations, first_results[1:])
         ]
-
-    async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:
-        return await self._run_transaction([operation], options)
 
     async def _run_transaction(self, operations: Sequence[ValidatedOp], options: CallOptions) -> list[Any]:
         call = self._call(options.timeout_s, is_read=not any(operation.edit.writes for operation in operations))
@@ -236,20 +218,14 @@ class EngineStore(LocalStore):
             contended_keys = {key for key, edit, _ in operations if edit.writes and not is_blind(edit)}
             async with self._lock_keys(call, contended_keys):
                 return await transaction.run()
-        except (TooLarge, Unsupported):  # The engine may have had other limits when it applied the first call.
+        except (errors.TooLarge, errors.Unsupported):  # The first call may have met other limits of the engine.
             if record is None or not record.has_caller_key or (found := await call.read_cell(record.key)) is None:
                 raise
-            return with_commit_version(found.revision, record.results(found))
-        except (Unavailable, NoNodeReachable, NotAllowed) as error:
-            if not is_generated_key(options.idempotency_key):
-                raise
-            raise call.unknown_outcome_error(
-                options.idempotency_key
-            ) from error  # The first call may have been applied.
-
-    async def _current_revision(self, options: CallOptions) -> int:
-        call = self._call(options.timeout_s, is_read=True)
-        return (await call.retry(call.engine.read, [layout.DELETED])).revision
+            return replayed_results(record, found)
+        except (errors.Unavailable, errors.NoNodeReachable, errors.NotAllowed) as error:
+            if is_generated_key(options.idempotency_key):  # The first call may have been applied.
+                raise call.unknown_outcome_error(options.idempotency_key) from error
+            raise
 
     async def _scanner(self, cursor: ListCursor, options: CallOptions) -> PageScanner:
         call = self._call(options.timeout_s, is_read=True)
@@ -259,9 +235,8 @@ class EngineStore(LocalStore):
         if not snapshot.id:
             # The time is taken first. A later time could hide a value whose TTL was extended after the revision.
             started_ms = wall_ms()
-            found = await call.retry(call.engine.read, [layout.DELETED])
-            snapshot.last_version = found.revision
-            snapshot.id = f"{found.revision} {started_ms + call.clock_offset_ms}"
+            snapshot.last_version = await call.current_revision()
+            snapshot.id = f"{snapshot.last_version} {started_ms + call.clock_offset_ms}"
         return PageScanner(call, level, cursor, Moment(*map(int, snapshot.id.split())))
 
     async def _check_supported(self, call: EngineCall, operation: ValidatedOp) -> None:
@@ -278,9 +253,8 @@ class EngineStore(LocalStore):
             return None
         if any(returns_stored_value(operation.edit) for operation in operations):
             return IdempotencyRecord()  # Store a second copy of a value only if the caller gave a key.
-        return IdempotencyRecord(
-            GENERATED_KEY_PREFIX + secrets.token_hex(16), _fingerprints(operations), is_generated=True
-        )
+        generated_key = GENERATED_KEY_PREFIX + secrets.token_hex(16)
+        return IdempotencyRecord(generated_key, _fingerprints(operations), is_generated=True)
 
     async def _store_record(self, call: EngineCall, record: IdempotencyRecord, results: list[Any]) -> list[Any]:
         """Commit an idempotency record by itself unless it already exists, and return the results that it holds."""
@@ -312,15 +286,15 @@ class EngineStore(LocalStore):
                 return await waiter.acquire()
         except BaseException as error:
             cleanup = self._start_cleanup(self._withdraw(waiter))
-            if isinstance(error, LockHeld):
+            if isinstance(error, errors.LockHeld):
                 await asyncio.wait([cleanup])
             raise
         finally:
             self._was_reached |= waiter.was_reached
 
     async def _withdraw(self, waiter: locks.EngineLockWaiter) -> None:
-        if not await waiter.cancel():
-            self._orphans.add(waiter.cancel, has_failed=True)
+        if not await _try_once(waiter.cancel):
+            self._orphans.add(partial(_try_once, waiter.cancel), has_failed=True)
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Restart the lease of a held lock. Raise LockLost if the caller's lock token no longer holds it."""
@@ -337,15 +311,8 @@ class EngineStore(LocalStore):
             with advising(RELEASE_UNKNOWN):
                 await self._release(name, token, timeout_s)
         except TEMPORARY_ERRORS:
-            self._orphans.add(partial(self._try_release, name, token), has_failed=True)
+            self._orphans.add(partial(_try_once, partial(self._release, name, token, None)), has_failed=True)
             raise
-
-    async def _try_release(self, name: str, token: str) -> bool:
-        try:
-            await self._release(name, token, None)
-        except KvstoreError as error:
-            return not isinstance(error, TEMPORARY_ERRORS)
-        return True
 
     async def _release(self, name: str, token: str, timeout_s: float | None) -> None:
         call = self._call(timeout_s)
@@ -399,7 +366,7 @@ class EngineStore(LocalStore):
     def _consistency_level(self, options: CallOptions) -> Level:
         for argument, count in (("r", options.r), ("w", options.w)):
             if count is not None:
-                raise Unsupported(
+                raise errors.Unsupported(
                     f"Unsupported argument {argument}={count}: {self._address.name} chooses its own quorum size. "
                     f"Nothing was done. Omit {argument}, and set a consistency level instead.",
                     feature=argument,
@@ -408,8 +375,16 @@ class EngineStore(LocalStore):
 
 
 def _fingerprints(operations: Sequence[ValidatedOp]) -> Fingerprints:
-    versioned = fingerprints.atomic_write_fingerprint(operation[:2] for operation in operations)
-    return Fingerprints(versioned, legacy.engine_steps(operations))
+    return Fingerprints(local_ops.fingerprint(operations), legacy.engine_steps(operations))
+
+
+async def _try_once(release: Callable[[], Awaitable[None]]) -> bool:
+    """Make one attempt to give up a lock or a place in its queue. Return False if a later attempt may succeed."""
+    try:
+        await release()
+    except errors.KvstoreError as error:
+        return not isinstance(error, TEMPORARY_ERRORS)
+    return True
 
 
 async def _holder_lease(call: EngineCall, name: str, token: str) -> int:

@@ -25,7 +25,7 @@ from kvstore.backends.local_ops import ValidatedOp, may_change
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState
 from kvstore.cluster.model.operations import AtomicOperation, SetAction
-from kvstore.cluster.model.requests import ALWAYS, ConditionKind
+from kvstore.cluster.model.requests import ConditionKind
 from kvstore.storage.ballot import BALLOT_MAX, NONE, version_text
 from kvstore.storage.record import Record
 from kvstore.values import Value, Written
@@ -36,23 +36,17 @@ CLOCK_STEP_MS = 2_000
 """If the estimate of the engine's clock changes by more than this during a write, expiry times are recomputed."""
 _PENDING_TEXT = version_text(PENDING)
 _ABSENT = Record(NONE, NONE, False, None)
+Groups = Sequence[Sequence[ValidatedOp]]
 
 
 def is_blind(edit: AtomicOperation) -> bool:
     """Return True for an unconditional put or delete, whose effect does not depend on the key's current value."""
-    match edit:
-        case AtomicOperation(SetAction(keeps_ttl=False, returns_old=False), fence=None):
-            return edit.condition == ALWAYS
-        case _:
-            return False
+    return not edit.reads and edit.fence is None
 
 
 def _creates(edit: AtomicOperation) -> bool:
-    match edit:
-        case AtomicOperation(SetAction(value=bytes()), fence=None):
-            return edit.condition.kind == ConditionKind.IF_ABSENT
-        case _:
-            return False
+    is_put = isinstance(edit.action, SetAction) and edit.action.value is not None
+    return is_put and edit.fence is None and edit.condition.kind == ConditionKind.IF_ABSENT
 
 
 class OptimisticTransaction:
@@ -63,12 +57,7 @@ class OptimisticTransaction:
     """
 
     def __init__(
-        self,
-        call: EngineCall,
-        leases: LeaseCache,
-        groups: Sequence[Sequence[ValidatedOp]],
-        level: Level,
-        idempotency: IdempotencyRecord | None,
+        self, call: EngineCall, leases: LeaseCache, groups: Groups, level: Level, idempotency: IdempotencyRecord | None
     ) -> None:
         """Prepare a transaction.
 
@@ -85,11 +74,9 @@ class OptimisticTransaction:
         self._read_keys = {key for key, edit, _ in steps if not is_blind(edit)}
         self._fenced_keys = {key for key, edit, _ in steps if edit.fence}
         self._locks = {edit.fence.lock for _, edit, _ in steps if edit.fence}
-        self._guarded_keys = [
-            *self._read_keys,
-            *(FENCES + key for key in self._fenced_keys),
-            *([self._idempotency.key] if self._idempotency else []),
-        ]
+        self._guarded_keys = [*self._read_keys, *(FENCES + key for key in self._fenced_keys)]
+        if self._idempotency is not None:
+            self._guarded_keys.append(self._idempotency.key)
         self._only_creates = len(groups) > 1 and all(_creates(step.edit) for step in steps)
         """True for a batch that only creates keys, such as a batch of `kvstore copy`.
 
@@ -120,13 +107,11 @@ class OptimisticTransaction:
                     writes.append(idempotency.write(results, await self._leases.for_idempotency_record(call)))
                 expected = self._expected()
                 if revision := await call.commit(expected, writes, is_retry_safe=idempotency is not None):
-                    return with_commit_version(revision, results)
+                    return _with_commit_version(revision, results)
                 await self._read()
                 if self._expected() == expected:
                     self._leases.invalidate()
-            return with_commit_version(
-                self._cells[idempotency.key].revision, idempotency.results(self._cells[idempotency.key])
-            )
+            return replayed_results(idempotency, self._cells[idempotency.key])
 
     @property
     def _must_record(self) -> bool:
@@ -169,7 +154,7 @@ class OptimisticTransaction:
 
     async def _evaluate(self) -> tuple[list[Any], list[Write]]:
         call = self._call
-        now_ms = self._call.now_ms()
+        now_ms = call.now_ms()
         view = local_ops.ReadView(self._record, self._lock, PENDING, now_ms, call.receipt(self._level))
         evaluated = [local_ops.evaluate(group, view) for group in self._groups]
         changed = {key: record for _, records in evaluated for key, record in records.items()}
@@ -200,7 +185,12 @@ class OptimisticTransaction:
             yield Write(METADATA + key, msgspec.json.encode(metadata), lease)
 
 
-def with_commit_version(revision: int, results: list[Any]) -> list[Any]:
+def replayed_results(record: IdempotencyRecord, found: Cell) -> list[Any]:
+    """Return the results of the transaction that has committed the idempotency record `found`."""
+    return _with_commit_version(found.revision, record.results(found))
+
+
+def _with_commit_version(revision: int, results: list[Any]) -> list[Any]:
     """Replace the placeholder version in the results with the revision of the commit."""
     version = version_text(revision)
     return [

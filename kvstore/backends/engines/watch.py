@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from itertools import groupby
 
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.calls import BACKOFF, RETRYABLE_ERRORS, EngineCall, map_concurrently
+from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Change, Compacted
 from kvstore.backends.engines.expiry import ExpiryTracker
 from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint, with_previous_values
 from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.scheduling import timers
+from kvstore.backends.store import TEMPORARY_ERRORS
 from kvstore.errors import ReadFailed
 from kvstore.storage.ballot import version_text
 
@@ -65,7 +66,7 @@ async def changes(call: EngineCall, prefix: bytes, after: str | None, with_value
             reset = reset or EventBatch((), is_reset=True)
         except _HistoryLost:
             reset = EventBatch((), is_reset=True, reuses_versions=True)
-        except (*RETRYABLE_ERRORS, ReadFailed) as error:
+        except (*TEMPORARY_ERRORS, ReadFailed) as error:
             has_failed = True
             yield EventBatch((), error=error)
             await timers.sleep(BACKOFF.max_s)
@@ -95,11 +96,8 @@ class _Cursor:
         self._expiries = ExpiryTracker(self._call, self._prefix, now)
         if after and (parts := _EVENT_ID.fullmatch(after)):
             revision = int(parts["revision"])
-            try:
+            with suppress(Compacted, _HistoryLost):
                 await self._check(revision, parts["digest"] if parts["prefix"] == self._prefix_digest else None)
-            except (Compacted, _HistoryLost):
-                pass
-            else:
                 self.revision = revision - bool(parts["key"])
                 self._resumed_at = parts["position"] + "-"
                 return True
@@ -126,9 +124,7 @@ class _Cursor:
         visible = await with_previous_values(call, [change for change in batch if layout.is_visible(change.key)])
         deleted = [(change.revision, change.before) for change in visible if change.value is None]
         leased = {revision: before.lease for revision, before in deleted if before and before.lease}
-        is_expiry = await map_concurrently(
-            lambda revision: call.retry(_is_expiry, call, revision, leased[revision]), leased
-        )
+        is_expiry = await map_concurrently(lambda at: call.retry(_is_expiry, call, at, leased[at]), leased)
         corrected = await self._expiries.observe(visible)
         events = []
         for revision, group in groupby(visible, lambda change: change.revision):
@@ -166,15 +162,13 @@ class _Cursor:
 
 async def _current_revision(call: EngineCall) -> int:
     call.reset_deadline()
-    return (await call.retry(call.engine.read, [layout.DELETED])).revision
+    return await call.current_revision()
 
 
 async def _is_expiry(call: EngineCall, revision: int, lease: int) -> bool:
     """Return whether a deletion was an expiry: a client removed an expired value, or the key's lease ended."""
-    try:
+    with suppress(Compacted):
         markers = (await call.engine.read([layout.DELETED], is_strong=False, at=revision)).cells
-    except Compacted:
-        markers = []
-    if markers and markers[0].revision == revision:
-        return markers[0].value == layout.EXPIRED
+        if markers and markers[0].revision == revision:
+            return markers[0].value == layout.EXPIRED
     return not await call.engine.left_s(lease)
