@@ -110,22 +110,18 @@ class ReceivedPage(Struct, frozen=True):
         return cls(page.next, len(page.entries), largest, lambda: page)
 
 
+class PageReader(Protocol):
+    async def page(
+        self, prefix: str, after: str | None, limit: int, with_values: bool, listing: ListOptions, is_large: bool
+    ) -> ReceivedPage:
+        """Read a page like Store.page(). With `is_large`, it may have LARGE_PAGE_FACTOR times `limit` entries."""
+
+
 @runtime_checkable
 class PrefetchingStore(Protocol):
     """A store from which a listing may request its next page early, because cancelling that request is cheap."""
 
-    async def receive_page(
-        self,
-        prefix: str,
-        after: str | None,
-        limit: int,
-        options: CallOptions,
-        *,
-        with_values: bool,
-        listing: ListOptions,
-        is_large: bool,
-    ) -> ReceivedPage:
-        """Read a page like Store.page(). With `is_large`, it may have LARGE_PAGE_FACTOR times `limit` entries."""
+    def page_reader(self, options: CallOptions) -> PageReader: ...
 
 
 class Store(Protocol):

@@ -50,7 +50,7 @@ async def wait_for_routing_table(client: AsyncClient | Nodes) -> None:
     router = nodes._router
     assert router is not None
     async with asyncio.timeout(60):
-        while router._table is None or not router._is_measured or router.nearest is not None:
+        while router._table is None or router._is_refreshing_on_loop() or router.nearest is not None:
             await asyncio.sleep(0.01)
             if router.nearest is not None:
                 router.first_endpoint(None)

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable
 from functools import partial
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from kvstore.api.durations import seconds_until
+from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.list_pages import LARGE_PAGES, PACKED_PAGE_TYPE, PackedPage
 from kvstore.api.paths import COUNT, LISTING
 from kvstore.backends.cluster.encoding import responses
+from kvstore.backends.cluster.encoding.requests import query_of
 from kvstore.backends.cluster.encoding.responses import Result
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_with_new_listing_options
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.store import ListOptions, PageCount, ReceivedPage, Snapshot
-from kvstore.errors import Unavailable, Unsupported
+from kvstore.backends.store import CallOptions, ListOptions, PageCount, ReceivedPage
 from kvstore.values import Entry, ListPage, common_prefix_entry
 
 _ACCEPT = {"Accept": f"{PACKED_PAGE_TYPE}, application/json"}
@@ -27,64 +28,60 @@ RELEASE_TIMEOUT_S = 0.5
 """The timeout for freeing a snapshot early. It is short, because the caller waits, and an idle snapshot ends anyway."""
 _Continuation = tuple[str | None, str | None]
 """The fields `next` and `snapshot` of a response."""
+_PageDecoder = Callable[[NodeResponse], tuple[Result, _Continuation]]
 _decode_packed = msgpack.Decoder(PackedPage).decode
 
 
-async def fetch_page(
-    nodes: Nodes,
-    query: Mapping[str, str],
-    listing: ListOptions,
-    snapshot: Snapshot | None,
-    timeout_s: float,
-    *,
-    is_large: bool,
-) -> ReceivedPage:
-    """Return the page that `query` and `listing` select. Raise Unsupported if no node knows the listing's options."""
-    reverse = "true" if listing.reverse else ""
-    texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
-    parameters = {name: text for name, text in texts.items() if text}
-    request = Request("GET", LISTING, {**query, **parameters}, _ACCEPT_LARGE if is_large else _ACCEPT)
-    return await _fetch(nodes, request, parameters, snapshot, timeout_s, _received_page_of)
+class HttpPageReader:
+    """Reads pages with the options of one call, from the call's snapshot if it has one."""
 
+    def __init__(self, nodes: Nodes, options: CallOptions, timeout_s: float) -> None:
+        self._nodes = nodes
+        self._options = options
+        self._timeout_s = timeout_s
 
-async def fetch_count(nodes: Nodes, query: Mapping[str, str], snapshot: Snapshot | None, timeout_s: float) -> PageCount:
-    """Return the number of keys in the page that `query` selects, and the key after which to continue."""
-    return await _fetch(nodes, Request("GET", COUNT, query, is_open_ended=True), (), snapshot, timeout_s, _count_of)
+    async def page(
+        self, prefix: str, after: str | None, limit: int, with_values: bool, listing: ListOptions, is_large: bool
+    ) -> ReceivedPage:
+        """Return one page of a listing. Raise Unsupported if no node knows the listing's options."""
+        if self._options.snapshot is not None:
+            limit = min(limit, LIST_LIMIT_MAX)
+        values = "true" if with_values else None
+        query = query_of(self._options, prefix=prefix or None, values=values, after=after, limit=limit)
+        reverse = "true" if listing.reverse else ""
+        texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
+        parameters = {name: text for name, text in texts.items() if text}
+        request = Request("GET", LISTING, query | parameters, _ACCEPT_LARGE if is_large else _ACCEPT)
+        return await self._fetch(request, list(parameters), _received_page_of)
 
+    async def count(self, prefix: str, after: str | None) -> PageCount:
+        """Return the number of keys in one page, and the key after which to continue."""
+        query = query_of(self._options, prefix=prefix or None, after=after)
+        return await self._fetch(Request("GET", COUNT, query, is_open_ended=True), [], _count_of)
 
-async def _fetch(
-    nodes: Nodes,
-    request: Request,
-    new_options: Collection[str],
-    snapshot: Snapshot | None,
-    timeout_s: float,
-    decode: Callable[[NodeResponse], tuple[Result, _Continuation]],
-) -> Result:
-    """Send the request for a page. With a snapshot, read the page from it, and note its id for the next page."""
-    if snapshot is None:
-        response = await send_with_new_listing_options(nodes, request, timeout_s, new_options)
-        return responses.decode_response(response, decode, is_read=True)[0]
-    request = replace(request, query={**request.query, "snapshot": snapshot.id or "true"}, lasting_code=OLDER_MEMBER)
-    try:
-        response = await send_with_new_listing_options(nodes, request, timeout_s, [*new_options, "snapshot"])
-    except Unavailable as error:
-        if error.code != OLDER_MEMBER:
-            raise
-        raise Unsupported(error.detail, status=error.status, feature="snapshot") from error
+    async def _fetch(self, request: Request, new_options: list[str], decode: _PageDecoder[Result]) -> Result:
+        """Send the request for a page. With a snapshot, read the page from it, and note its id for the next page."""
+        if (snapshot := self._options.snapshot) is not None:
+            query = {**request.query, "snapshot": snapshot.id or "true"}
+            request = replace(request, query=query, lasting_code=OLDER_MEMBER)
+            new_options = [*new_options, "snapshot"]
 
-    def decode_and_note_id(response: NodeResponse) -> Result:
-        result, (next_after, snapshot_id) = decode(response)
-        snapshot.release = None
-        if next_after is not None:
-            if not snapshot_id:
-                raise KeyError("snapshot")
-            snapshot.id = snapshot_id
-            query = {name: text for name, text in request.query.items() if name in ("prefix", "consistency")}
-            release = Request("GET", COUNT, {**query, "snapshot": snapshot_id, "release": "true"})
-            snapshot.release = partial(nodes.send, release, min(timeout_s, RELEASE_TIMEOUT_S))
-        return result
+        def decode_and_note_id(response: NodeResponse) -> Result:
+            result, (next_after, snapshot_id) = decode(response)
+            if snapshot is None:
+                return result
+            snapshot.release = None
+            if next_after is not None:
+                if not snapshot_id:
+                    raise KeyError("snapshot")
+                snapshot.id = snapshot_id
+                query = {name: text for name, text in request.query.items() if name in ("prefix", "consistency")}
+                release = Request("GET", COUNT, {**query, "snapshot": snapshot_id, "release": "true"})
+                snapshot.release = partial(self._nodes.send, release, min(self._timeout_s, RELEASE_TIMEOUT_S))
+            return result
 
-    return responses.decode_response(response, decode_and_note_id, is_read=True)
+        response = await send_with_new_listing_options(self._nodes, request, self._timeout_s, new_options)
+        return responses.decode_response(response, decode_and_note_id, is_read=True)
 
 
 def _count_of(response: NodeResponse) -> tuple[PageCount, _Continuation]:

@@ -27,6 +27,7 @@ from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
@@ -78,9 +79,8 @@ class HttpLocks:
         has_warned = False
         while True:
             try:
-                return await self._send_acquire(
-                    name, ttl_s, replace(request, wait_s=min(left_s, WAIT_S_MAX)), timeout_s
-                )
+                request = replace(request, wait_s=min(left_s, WAIT_S_MAX))
+                return await self._send_acquire(name, ttl_s, request, timeout_s)
             except LockHeld:
                 if left_s <= WAIT_S_MAX:
                     raise
@@ -113,13 +113,11 @@ class HttpLocks:
 
     async def _send_acquire(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> LockLease:
         """Send a request to acquire a lock, with retries. If several attempts got the lock, release all but one."""
-        request = replace(request, lock_tokens={})
-        tokens = request.lock_tokens
+        tokens: dict[str, NodeResponse | None] = {}
         known = {"name": name, "ttl": ttl_s}
-        assert tokens is not None
         try:
             with advising(ACQUIRE_UNKNOWN):
-                granted = await self._nodes.send(request, timeout_s)
+                granted = await self._nodes.send(replace(request, lock_tokens=tokens), timeout_s)
                 lease = responses.decode_response(
                     granted, lambda granted: convert({**granted.json(), **known}, LockLease), is_read=False
                 )

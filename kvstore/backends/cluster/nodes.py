@@ -6,7 +6,6 @@ The package `pool` chooses the nodes, and the package `retries` makes the attemp
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -14,9 +13,8 @@ from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.retries.attempts import RELEASE_TIMEOUT_S, RequestAttempts
-from kvstore.backends.cluster.retries.retry_policy import rejects_idempotency_key
+from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, Overloaded, ReadTimedOut
 
@@ -39,32 +37,6 @@ class Nodes(NodePool):
     Use it as an async context manager on one event loop. Blocking calls may use it without that.
     """
 
-    def __init__(
-        self,
-        endpoints: str | Iterable[str],
-        credentials: Credentials = NO_CREDENTIALS,
-        *,
-        routing: bool = False,
-        retry: bool = True,
-        source: random.Random | None = None,
-    ) -> None:
-        """Create a client for the nodes at these endpoints. No connection is made yet.
-
-        Args:
-            endpoints: The addresses of one or more nodes.
-            credentials: The token and the TLS files.
-            routing: Whether to send each request first to a node that can serve it without forwarding.
-            retry: Whether to try a failed node again until the deadline, instead of trying each node once.
-            source: The source of randomness for the pauses between retries.
-
-        Raises:
-            ValueError: An endpoint is invalid, or a credentials file is unusable.
-        """
-        super().__init__(endpoints, credentials, routing=routing, retry=retry, source=source)
-        self.stream = self.connections.stream
-        self._blocking_requests: dict[RequestAttempts, None] = {}
-        """The requests of blocking calls, oldest first. Those after the first `_requests_max` have to wait."""
-
     async def __aenter__(self) -> Nodes:
         self.open()
         return self
@@ -84,7 +56,8 @@ class Nodes(NodePool):
 
     def _reset(self) -> None:
         super()._reset()
-        self._blocking_requests = {}
+        self._blocking_requests: dict[RequestAttempts, None] = {}
+        """The requests of blocking calls, oldest first. Those after the first `_requests_max` have to wait."""
 
     async def send(self, request: Request, timeout_s: float) -> NodeResponse:
         """Send a request, with retries, and return a response whose status is below 400.
@@ -99,15 +72,14 @@ class Nodes(NodePool):
                 requests[attempts] = None
                 must_queue = len(requests) > self._requests_max and not request.is_lease_update
                 if must_queue and not await self._wait_for_slot(requests, attempts):
-                    raise _too_many_requests_error(request, attempts, self._requests_max)
+                    raise _too_many_requests_error(attempts.policy, self._requests_max)
                 response = await attempts.run()
             except KvstoreError:
-                await self.finish_measuring(attempts.deadline_s)
+                await self.finish_measuring(attempts.policy.deadline_s)
                 raise
             finally:
                 requests.pop(attempts, None)
-            if self.is_measuring:
-                await self.finish_measuring(attempts.deadline_s)
+            await self.finish_measuring(attempts.policy.deadline_s)
             return response
         attempts = RequestAttempts(self, request, timeout_s, False)
         # A wait for a lock may last minutes, and must not block other requests. A lease must not expire behind requests
@@ -119,12 +91,12 @@ class Nodes(NodePool):
                 while self._slots < self._requests_max:  # The client has found more nodes.
                     self._slots += 1
                     self._concurrency_limit.release()
-                async with timers.timeout_at(attempts.deadline_s):
+                async with timers.timeout_at(attempts.policy.deadline_s):
                     await self._concurrency_limit.acquire()
             else:
                 await self._concurrency_limit.acquire()
         except TimeoutError:
-            raise _too_many_requests_error(request, attempts, self._slots) from None
+            raise _too_many_requests_error(attempts.policy, self._slots) from None
         try:
             return await attempts.run()
         finally:
@@ -138,10 +110,10 @@ class Nodes(NodePool):
         began_s = self.now_s()
         while (ahead := list(requests).index(attempts) + 1 - self._requests_max) > 0:
             now_s = self.now_s()
-            if now_s >= attempts.deadline_s:
+            if now_s >= attempts.policy.deadline_s:
                 return False
             pause_s = max(QUEUE_POLL_S, ahead * QUEUE_POLL_S_PER_REQUEST, (now_s - began_s) / 10)
-            await waits.sleep(min(pause_s, attempts.deadline_s - now_s))
+            await waits.sleep(min(pause_s, attempts.policy.deadline_s - now_s))
         return True
 
     async def get_json(
@@ -159,9 +131,9 @@ class Nodes(NodePool):
         return decode_response(response, NodeResponse.json, is_read=True)
 
 
-def _too_many_requests_error(request: Request, attempts: RequestAttempts, limit: int) -> KvstoreError:
+def _too_many_requests_error(policy: RetryPolicy, limit: int) -> KvstoreError:
     detail = (
         f"Timeout: this client already has {limit} requests in progress, and none of them finished in time. "
         "Nothing was sent. Make fewer concurrent calls, or use a longer timeout."
     )
-    return attempts.unsent_error(ReadTimedOut(detail) if request.is_read else Overloaded(detail))
+    return policy.unsent_error(ReadTimedOut(detail) if policy.request.is_read else Overloaded(detail))

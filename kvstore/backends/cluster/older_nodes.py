@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.errors import KvstoreError, Unsupported
+from kvstore.errors import KvstoreError, Unavailable, Unsupported
 
 OLDER_MEMBER = "not-yet-supported"
 """The error code of a node that has a feature, but cannot use it until all members have it."""
@@ -49,6 +49,8 @@ async def send_with_new_listing_options(
     try:
         return await send_skipping_older_nodes(nodes, request, timeout_s, is_from_older_node)
     except KvstoreError as error:
+        if "snapshot" in options and isinstance(error, Unavailable) and error.code == OLDER_MEMBER:
+            raise Unsupported(error.detail, status=error.status, feature="snapshot") from error
         if not is_from_older_node(error):
             raise
         name = error.fields["parameter"]

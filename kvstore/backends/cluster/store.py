@@ -4,7 +4,6 @@ response.
 
 from __future__ import annotations
 
-import random
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -32,15 +31,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
 from kvstore.backends.scheduling import waits
-from kvstore.backends.store import (
-    PLAIN_LISTING,
-    TIMEOUT_S,
-    BatchResults,
-    CallOptions,
-    ListOptions,
-    PageCount,
-    ReceivedPage,
-)
+from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import (
     BadRequest,
@@ -54,6 +45,7 @@ from kvstore.errors import (
 )
 
 if TYPE_CHECKING:
+    from kvstore.backends.cluster.listing import HttpPageReader
     from kvstore.backends.cluster.pool.known_members import KnownMembers
     from kvstore.backends.copy_state import CopyState
     from kvstore.backends.history import HistoryStore
@@ -71,7 +63,6 @@ class HttpStore:
         credentials: Credentials = NO_CREDENTIALS,
         *,
         timeout_s: float = TIMEOUT_S,
-        source: random.Random | None = None,
         routing: bool = True,
         idempotent: bool = True,
         may_repeat: bool = False,
@@ -86,7 +77,6 @@ class HttpStore:
             endpoints: The addresses of one or more nodes.
             credentials: The token and the TLS files.
             timeout_s: The default timeout of a call, including its retries.
-            source: The source of randomness for the pauses between retries.
             routing: Whether to send each request to a node that can serve it without forwarding.
             idempotent: Whether to generate an idempotency key for strong writes, which makes them safe to retry.
             may_repeat: Whether the caller accepts that a write of a key may be applied twice. If so, writes are
@@ -102,7 +92,7 @@ class HttpStore:
         self._endpoints = parse_endpoints(endpoints, credentials.scheme)
         self._credentials = credentials
         nodes_class = BulkNodes if is_bulk else Nodes
-        self._nodes = nodes_class(self._endpoints, credentials, routing=routing, retry=retry, source=source)
+        self._nodes = nodes_class(self._endpoints, credentials, routing=routing, retry=retry)
         if follow_members:  # The background task must end if the application drops the client without closing it.
             finalize(self, self._nodes.follow_members(known_members).stop)
         self.works_between_calls = follow_members
@@ -150,11 +140,9 @@ class HttpStore:
 
     async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
         """Return the value of a key, or None if the key does not exist."""
-        return await _none_if_missing(
-            self._send_in_session(
-                [operation.key], request_of(operation, options), options, partial(responses.value_of, operation.key)
-            )
-        )
+        request = request_of(operation, options)
+        decoder = partial(responses.value_of, operation.key)
+        return await _none_if_missing(self._send_in_session([operation.key], request, options, decoder))
 
     async def exists(self, key: str, options: CallOptions) -> bool:
         """Return True if the key exists.
@@ -162,11 +150,8 @@ class HttpStore:
         The request is a conditional GET that omits the value. A HEAD request would get no details in an error response.
         """
         request = replace(request_of(values.Get(key), options), headers={"If-None-Match": "*"})
-        return bool(
-            await _none_if_missing(
-                self._send_in_session([key], request, options, lambda response: response.headers["KV-Receipt"])
-            )
-        )
+        pending = self._send_in_session([key], request, options, lambda response: response.headers["KV-Receipt"])
+        return bool(await _none_if_missing(pending))
 
     async def write(self, operation: values.Put | values.Delete, options: CallOptions) -> values.Written:
         """Put or delete one key."""
@@ -212,9 +197,8 @@ class HttpStore:
         If the caller's previous compare-and-set on this key failed, send the ticket from that response. The ticket
         keeps the caller's place among the clients that compete to update the key.
         """
-        request = with_idempotency_key(
-            request_of(operation, options, may_repeat=self._may_repeat), options, generate=self._idempotent
-        )
+        request = request_of(operation, options, may_repeat=self._may_repeat)
+        request = with_idempotency_key(request, options, generate=self._idempotent)
         if isinstance(operation, values.Incr | values.Append):
             request = with_change_id(request, options)
         if "If-Match" not in request.headers:
@@ -241,19 +225,13 @@ class HttpStore:
         try:
             return await self._send_in_session(keys, request, options, partial(_txn_results, steps))
         except OutcomeUnknown as error:
-            if only_reads:
-                raise ReadFailed(
-                    "Read failed: no response to the read-only transaction. It is safe to retry."
-                ) from error
-            raise
+            if not only_reads:
+                raise
+            raise ReadFailed("Read failed: no response to the read-only transaction. It is safe to retry.") from error
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with this prefix. Return the count and the key after which to continue."""
-        from kvstore.backends.cluster import listing as node_listing  # noqa: PLC0415 - for a fast CLI start
-
-        query = query_of(options, prefix=prefix or None, after=after)
-        timeout_s = self.timeout_s if options.timeout_s is None else options.timeout_s
-        return await node_listing.fetch_count(self._nodes, query, options.snapshot, timeout_s)
+        return await self.page_reader(options).count(prefix, after)
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys with this prefix. Return the count and the key after which the next page starts.
@@ -289,32 +267,13 @@ class HttpStore:
         listing: ListOptions = PLAIN_LISTING,
     ) -> values.ListPage:
         """Return one page of the keys with this prefix."""
-        received = await self.receive_page(prefix, after, limit, options, with_values=with_values, listing=listing)
+        received = await self.page_reader(options).page(prefix, after, limit, with_values, listing, is_large=False)
         return received.decode()
 
-    async def receive_page(
-        self,
-        prefix: str,
-        after: str | None,
-        limit: int,
-        options: CallOptions,
-        *,
-        with_values: bool,
-        listing: ListOptions,
-        is_large: bool = False,
-    ) -> ReceivedPage:
-        """Return one page of the keys with this prefix, before its entries are built."""
-        from kvstore.backends.cluster import listing as node_listing  # noqa: PLC0415 - for a fast CLI start
+    def page_reader(self, options: CallOptions) -> HttpPageReader:
+        from kvstore.backends.cluster.listing import HttpPageReader  # noqa: PLC0415 - for a fast CLI start
 
-        if options.snapshot is not None:
-            limit = min(limit, LIST_LIMIT_MAX)
-        query = query_of(
-            options, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit
-        )
-        timeout_s = self.timeout_s if options.timeout_s is None else options.timeout_s
-        return await node_listing.fetch_page(
-            self._nodes, query, listing, options.snapshot, timeout_s, is_large=is_large
-        )
+        return HttpPageReader(self._nodes, options, self._timeout(options.timeout_s))
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes of the keys with this prefix, and switch to another node if the stream breaks."""
@@ -376,9 +335,8 @@ class HttpStore:
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
     ) -> values.LockLease:
         """Acquire a lock. If the call is cancelled or fails, any lease that it may have obtained is released."""
-        timeout_s = self.timeout_s if timeout_s is None else timeout_s
         return await self._locks.acquire(
-            name, owner=owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, timeout_s=timeout_s
+            name, owner=owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, timeout_s=self._timeout(timeout_s)
         )
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
@@ -389,7 +347,7 @@ class HttpStore:
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Release the lock that is held with this lock token."""
-        await self._locks.release(name, token, self.timeout_s if timeout_s is None else timeout_s)
+        await self._locks.release(name, token, self._timeout(timeout_s))
 
     async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
         """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any."""
@@ -397,17 +355,14 @@ class HttpStore:
 
         body = orjson.dumps({"fences": fences})
         request = Request("POST", _path("break-lock", name), {}, JSON, body, may_repeat=True)
-        reply = await send_skipping_older_nodes(
-            self._nodes, request, self.timeout_s if timeout_s is None else timeout_s
-        )
+        reply = await send_skipping_older_nodes(self._nodes, request, self._timeout(timeout_s))
         return responses.decode_response(reply, lambda reply: convert(reply.json(), BreakResult), is_read=False)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """Return the current state of a lock, or None if the lock is not held."""
         request = Request("GET", _path("locks", name))
-        return await _none_if_missing(
-            self._send(request, timeout_s, lambda response: responses.lock_info_of(response.json()))
-        )
+        pending = self._send(request, timeout_s, lambda response: responses.lock_info_of(response.json()))
+        return await _none_if_missing(pending)
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """Return all held locks whose names start with this prefix."""
@@ -432,15 +387,17 @@ class HttpStore:
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """Return the result of a vote, or None if the vote is not decided yet."""
-        return await _none_if_missing(
-            self._send(Request("GET", _path("votes", name)), timeout_s, responses.decision_of)
-        )
+        request = Request("GET", _path("votes", name))
+        return await _none_if_missing(self._send(request, timeout_s, responses.decision_of))
+
+    def _timeout(self, timeout_s: float | None) -> float:
+        return self.timeout_s if timeout_s is None else timeout_s
 
     async def _send(
         self, request: Request, timeout_s: float | None, decoder: ResponseDecoder[Result], is_read: bool = False
     ) -> Result:
         """Send a request and decode its response. Set `is_read` for a POST request that changes nothing."""
-        response = await self._nodes.send(request, self.timeout_s if timeout_s is None else timeout_s)
+        response = await self._nodes.send(request, self._timeout(timeout_s))
         return responses.decode_response(response, decoder, is_read=is_read or request.is_read)
 
     async def _send_in_session(

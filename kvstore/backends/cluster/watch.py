@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from base64 import b64decode
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager
 from typing import NamedTuple
@@ -16,7 +15,7 @@ import orjson
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.api.rate_limits import is_rate_limited, retry_after_s
-from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
+from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of, value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.retries.retry_policy import BACKOFF
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -119,9 +118,8 @@ class _StreamOpener:
         race = Race(attempt, self._next_node_s, self._nodes.note_unavailable)
         stream = None
         try:
-            stream = await race.first_result(lambda: self._delays_s(may_retry=self._now_s() < until_s))
+            stream = await race.run(lambda: self._delays_s(may_retry=self._now_s() < until_s))
         finally:
-            await race.stop()
             for response in opened:
                 if stream is None or response is not stream.response:
                     response.close()
@@ -235,12 +233,6 @@ class _EventStreamParser:
                 is_reset = True
             elif b"data" in fields and not is_reset:  # After a reset, the caller lists the keys again anyway.
                 data = orjson.loads(fields[b"data"])
-                events.append(Event(data["key"], data["kind"], data["version"], _event_value(data), last_id))
+                events.append(Event(data["key"], data["kind"], data["version"], value_bytes_of(data), last_id))
         self.id = last_id
         return EventBatch(events, is_reset, last_id, is_current=last_id != self._first_id)
-
-
-def _event_value(data: dict[str, str]) -> bytes | None:
-    if "value_base64" in data:
-        return b64decode(data["value_base64"])
-    return data["value"].encode() if "value" in data else None

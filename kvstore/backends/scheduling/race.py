@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class Race(Generic[K, T]):
-    """Concurrent attempts at several candidates, such as addresses or nodes. The owner must call stop() in the end.
+    """Concurrent attempts at several candidates, such as addresses or nodes.
 
     An attempt returns None if it has failed and the others should go on. If it raises, the race ends with its error.
     """
@@ -39,8 +39,15 @@ class Race(Generic[K, T]):
         self._next_start_s = -math.inf
         self._hurry: waits.Signal | None = None
 
+    async def run(self, delays_s: Callable[[], Mapping[K, float]]) -> T | None:
+        """Return what first_result() returns, and stop the other attempts."""
+        try:
+            return await self.first_result(delays_s)
+        finally:
+            await self.stop()
+
     async def first_result(self, delays_s: Callable[[], Mapping[K, float]]) -> T | None:
-        """Return the first result, or None once all attempts have failed. The other attempts go on afterwards.
+        """Return the first result, or None once all attempts have failed. The other attempts go on until stop().
 
         `delays_s` returns the candidates, best first, with the seconds until each may be tried. A candidate that has
         failed is tried again only while another attempt is running, so that a hanging attempt does not hold it up.
@@ -109,8 +116,4 @@ async def first_result_of(
         del untried[candidate]
         return attempt(candidate)
 
-    race = Race(try_once, delay_s)
-    try:
-        return await race.first_result(lambda: untried)
-    finally:
-        await race.stop()
+    return await Race(try_once, delay_s).run(lambda: untried)

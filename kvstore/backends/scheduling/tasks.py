@@ -23,6 +23,12 @@ def start_background_task(work: Coroutine[Any, Any, T], name: str) -> asyncio.Ta
     return task
 
 
+def ignore_error(future: asyncio.Future[Any]) -> None:
+    """As a done callback, keep asyncio from logging an error that nobody may ask for."""
+    if not future.cancelled():
+        future.exception()
+
+
 def cancel_from_anywhere(task: asyncio.Future[Any]) -> None:
     """Cancel a task of this process from any thread. The task's event loop may be stopped or closed."""
     if task.get_loop() is running_loop():

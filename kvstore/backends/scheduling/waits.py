@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
+from kvstore.backends.scheduling.tasks import ignore_error
 from kvstore.storage.unpatched import monotonic
 
 T = TypeVar("T")
@@ -55,7 +56,7 @@ def start(work: Coroutine[Any, Any, T], *, outlives_call: bool = False) -> Task[
     if (call := CURRENT_CALL.get()) is not None:
         return call.start(work, outlives_call)
     task = asyncio.get_running_loop().create_task(work)
-    task.add_done_callback(_ignore_error)
+    task.add_done_callback(ignore_error)
     return task
 
 
@@ -74,8 +75,7 @@ async def wait(tasks: Collection[Task[Any]], timeout_s: float = math.inf) -> Non
     if is_blocking():
         await suspend(monotonic() + timeout_s, awaited=cast("Collection[BlockingTask]", tasks))
     else:
-        futures = cast("Collection[asyncio.Future[Any]]", tasks)
-        await timers.wait(futures, timeout_s)
+        await timers.wait(cast("Collection[asyncio.Future[Any]]", tasks), timeout_s)
 
 
 async def stop(tasks: Collection[Task[Any]]) -> None:
@@ -96,9 +96,3 @@ async def gather(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     finally:
         for task in tasks:
             task.cancel()
-
-
-def _ignore_error(task: asyncio.Task[Any]) -> None:
-    """Keep asyncio from logging the error of a task whose result is no longer needed."""
-    if not task.cancelled():
-        task.exception()

@@ -9,7 +9,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.list_pages import LARGE_PAGE_FACTOR
 from kvstore.backends import snapshots
 from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere
+from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error
 from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, PrefetchingStore, ReceivedPage, StoreOpener
 from kvstore.values import Entry, ListPage
 
@@ -80,7 +80,7 @@ class KeyPager:
                 prefetch = None
                 if consumed_pages >= PAGES_BEFORE_PREFETCH and not self.is_over and await self._may_prefetch():
                     prefetch = asyncio.ensure_future(self._fetch(self._suits_large_page(page, seconds_per_entry)))
-                    prefetch.add_done_callback(_ignore_error)
+                    prefetch.add_done_callback(ignore_error)
                     for _ in range(LOOP_ITERATIONS_TO_SEND):  # The caller may not yield to the event loop.
                         await asyncio.sleep(0)
                 yielded_s = now_s()
@@ -121,12 +121,11 @@ class KeyPager:
             await self.copy_snapshot_to(whole := snapshots.MemorySink())
             return ReceivedPage.of(ListPage(tuple(whole.entries), None))
         limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
-        arguments = self._prefix, self._after, limit, self._options
         store = await self._open_store()
         if isinstance(store, PrefetchingStore):
-            return await store.receive_page(
-                *arguments, with_values=self._values, listing=self._listing, is_large=is_large
-            )
+            reader = store.page_reader(self._options)
+            return await reader.page(self._prefix, self._after, limit, self._values, self._listing, is_large)
+        arguments = self._prefix, self._after, limit, self._options
         return ReceivedPage.of(await store.page(*arguments, with_values=self._values, listing=self._listing))
 
     def _advance(self, page: ReceivedPage) -> None:
@@ -135,9 +134,3 @@ class KeyPager:
         self._after = page.next
         self._page_keys = LIST_LIMIT_MAX
         self.is_over = page.next is None or self._remaining == 0
-
-
-def _ignore_error(task: asyncio.Task[ReceivedPage]) -> None:
-    """Keep asyncio from logging the error of a page that the caller never asks for."""
-    if not task.cancelled():
-        task.exception()

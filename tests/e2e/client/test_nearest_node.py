@@ -161,7 +161,7 @@ def test_weak_requests_stay_at_a_cut_off_site(cluster, relays, connect, is_measu
                 strong_request(timeout=1.5)
             assert caller.router.first_endpoint(None, is_weak=True) == cluster.url("n1")
             assert {caller.put("weak"), caller.put("eventual"), caller.get("weak")} == {"n1"}
-        return caller.router._is_measured and caller.router._table is None
+        return caller.router.nearest is not None and caller.router._table is None
 
     with cut_off(cluster):
         wait_until(has_refreshed_without_a_table, "a refresh that only n1 answers")

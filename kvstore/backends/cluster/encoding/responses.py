@@ -113,9 +113,8 @@ def decode_response(response: NodeResponse, decoder: ResponseDecoder[Result], *,
         reason = f"missing {error}" if isinstance(error, KeyError) else str(error)
         summary = f"{describe_foreign_response(response)} ({reason})"
         if is_read:
-            raise ReadFailed(
-                f"{summary}. The read failed, and can safely be retried.", status=response.status
-            ) from error
+            detail = f"{summary}. The read failed, and can safely be retried."
+            raise ReadFailed(detail, status=response.status) from error
         raise OutcomeUnknown(f"{summary}. {_MAY_BE_APPLIED}", status=response.status) from error
 
 

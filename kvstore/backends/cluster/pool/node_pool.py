@@ -25,7 +25,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import address_of, url_of
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline import Pipeline
-from kvstore.backends.credentials import Credentials
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
 from kvstore.storage.unpatched import monotonic
@@ -54,16 +54,30 @@ _LIVE_STATUSES = frozenset({200, 401})
 class NodePool:
     """The connections to a client's endpoints, and what the client has learned about the node at each endpoint."""
 
+    _open_loop: asyncio.AbstractEventLoop | None
+    _router: Router | None
+
     def __init__(
         self,
         endpoints: str | Iterable[str],
-        credentials: Credentials,
+        credentials: Credentials = NO_CREDENTIALS,
         *,
-        routing: bool,
-        retry: bool,
-        source: random.Random | None,
+        routing: bool = False,
+        retry: bool = True,
     ) -> None:
+        """Create a client for the nodes at these endpoints. No connection is made yet.
+
+        Args:
+            endpoints: The addresses of one or more nodes.
+            credentials: The token and the TLS files.
+            routing: Whether to send each request first to a node that can serve it without forwarding.
+            retry: Whether to try a failed node again until the deadline, instead of trying each node once.
+
+        Raises:
+            ValueError: An endpoint is invalid, or a credentials file is unusable.
+        """
         self.connections = Connections(endpoints, credentials)
+        self.stream = self.connections.stream
         self._configured = self.connections.endpoints
         self.endpoints = self._configured
         """The URLs that receive requests. They change only if the client follows the cluster's members."""
@@ -71,12 +85,10 @@ class NodePool:
         """The endpoints in use, with one for each address of a host name (see transport/node_endpoints.py)."""
         self.addresses = self.connections.addresses
         self.addresses.on_change = self._update_node_endpoints
-        self._open_loop: asyncio.AbstractEventLoop | None = None
         self.follower: MemberFollower | None = None
         self.retry = retry
-        self.random = source or random.Random()
+        self.random = random.Random()
         self._routing = routing
-        self._router = self._new_router()
         self._pid = os.getpid()
         self.now_s: Callable[[], float] = monotonic
         """The clock of all deadlines. Once the pool is open on an event loop, it is that loop's clock."""
@@ -100,6 +112,7 @@ class NodePool:
         self.keyless_until_s: dict[tuple[object, ...], float] = {}
         """For each endpoint and kind of write that rejected a generated idempotency key, when to try sending one again.
         """
+        self._reset()
 
     def follow_members(self, known: KnownMembers | None = None) -> MemberFollower:
         """Make the endpoints follow membership changes, starting from `known` if given. Call this before open()."""
@@ -143,8 +156,6 @@ class NodePool:
         self.liveness.open(self.loop)
         self.pipeline = Pipeline(self.addresses, self.connections.credentials, self.ids.note_time, self._open_ports)
         self.connections.open(self.pipeline)
-        self.connections.add_close_callback(self.pipeline.close)
-        self.connections.add_close_callback(self.blocking.close)
         if self.follower is not None:
             self.follower.open()
         if self._router is not None:
@@ -157,7 +168,8 @@ class NodePool:
             self._pid = os.getpid()
 
     def _reset(self) -> None:
-        self.blocking.reset_after_fork()
+        """Set up the state that each process needs for itself."""
+        self.blocking.close_idle_connections()  # Closing a child's copies of them does not disturb the parent.
         self._open_loop = None
         self._router = self._new_router()
 
@@ -195,12 +207,7 @@ class NodePool:
 
     def route_of(self, request: Request, *, may_wait: bool = True) -> Destination | None:
         """Return the request's key and whether to send it to the key's primary, or None if any node will do."""
-        if self._router is None:
-            return None
-        if request.routing_key is not None:
-            return self._router.route_to_primary(request.routing_key)
-        waits = may_wait and request.wait_s > 0
-        return self._router.route_of(request.method, request.path, request.query, request.headers, waits=waits)
+        return None if self._router is None else self._router.route_of(request, may_wait)
 
     def first_endpoint(self, route: Destination | None, is_weak: bool = False) -> str:
         """Return the endpoint to try first: the one that routing chooses, or else the last one that worked."""
@@ -220,14 +227,9 @@ class NodePool:
         endpoints = self.addresses.node_endpoints(url)
         return sorted(endpoints, key=self.liveness.last_response_s, reverse=True)
 
-    @property
-    def is_measuring(self) -> bool:
-        """True if a blocking call may have to call finish_measuring() before it returns."""
-        return self._router is not None and bool(self._router.round_trips.blocking_samples)
-
     async def finish_measuring(self, deadline_s: float) -> None:
         """Wait briefly for the round-trip times that this blocking call is measuring (see routing/round_trips.py)."""
-        if self._router is not None:
+        if self._router is not None and self._router.round_trips.blocking_samples:
             await self._router.round_trips.wait_for_samples(deadline_s)
 
     def _endpoints_from(self, first: str) -> tuple[str, ...]:

@@ -29,7 +29,7 @@ from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, QUIET_S
 from kvstore.backends.cluster.pool.node_pool import MISDIRECTED, NodePool
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
-from kvstore.backends.cluster.retries.call_builder import attempt_timeout_s, build_call
+from kvstore.backends.cluster.retries.call_builder import build_call
 from kvstore.backends.cluster.retries.delivery import Delivery
 from kvstore.backends.cluster.retries.node_choice import NodeChoice
 from kvstore.backends.cluster.retries.retry_policy import (
@@ -75,12 +75,9 @@ class RequestAttempts:
     def __init__(self, pool: NodePool, request: Request, timeout_s: float, is_blocking: bool) -> None:
         self._pool = pool
         self._request = request
-        self._timeout_s = timeout_s
         self._now_s = pool.now_s
-        policy = RetryPolicy(pool, request, timeout_s)
-        self._policy = policy
-        self.deadline_s = policy.deadline_s
-        self._authorization = pool.connections.credentials.headers() if policy.key else {}
+        self.policy = RetryPolicy(pool, request, timeout_s)
+        self._authorization = pool.connections.credentials.headers() if self.policy.key else {}
         """The Authorization header for all attempts with an idempotency key.
 
         Idempotency keys are scoped to an access token. If a retry used a newly rotated access token, the write would be
@@ -95,10 +92,6 @@ class RequestAttempts:
         self._client: SmallClient[Any] = pool.blocking if is_blocking else pool.pipeline
         self._first_exchange: Exchange | None = None
         """The request's first attempt, if _try_fast_path() has sent it and its response has not arrived yet."""
-
-    def unsent_error(self, error: KvstoreError) -> KvstoreError:
-        """Return the error to raise if this request cannot be started."""
-        return self._policy.unsent_error(error)
 
     async def run(self) -> NodeResponse:
         """Make attempts until a node sends a successful response, and return it. Raise KvstoreError if the request
@@ -127,8 +120,8 @@ class RequestAttempts:
         """
         request = self._request
         pool = self._pool
-        policy = self._policy
-        if request.only is not None or self._timeout_s < FAST_PATH_TIMEOUT_S_MIN:
+        policy = self.policy
+        if request.only is not None or policy.timeout_s < FAST_PATH_TIMEOUT_S_MIN:
             return None
         route = self._route
         deadline_s = policy.attempt_deadline_s()
@@ -136,7 +129,7 @@ class RequestAttempts:
             if pool.is_contended(request.path):
                 return None
             route = pool.route_of(request, may_wait=False)
-            deadline_s = self._now_s() + self._timeout_s - ATTEMPT_S_MIN
+            deadline_s = self._now_s() + policy.timeout_s - ATTEMPT_S_MIN
         endpoint = pool.first_endpoint(route, request.is_weak)
         if (
             not self._may_pipeline(endpoint)
@@ -177,13 +170,13 @@ class RequestAttempts:
 
     def _needs_clock(self, endpoint: str) -> bool:
         """Return True if the client must fetch the cluster's time to give this write a timestamped request id."""
-        wants_id = self._may_have_id and self._id is None and self._policy.key and not self._policy.may_be_applied
+        wants_id = self._may_have_id and self._id is None and self.policy.key and not self.policy.may_be_applied
         return bool(wants_id) and self._pool.ids.needs_time(endpoint)
 
     async def _run_with_retries(self) -> NodeResponse:
         request = self._request
-        policy = self._policy
-        choice = NodeChoice(self._pool, request, self._route, policy, self._timeout_s, self._note_unsent)
+        policy = self.policy
+        choice = NodeChoice(policy, self._route, self._note_unsent)
         try:
             while True:
                 if self._first_exchange is None:
@@ -217,9 +210,9 @@ class RequestAttempts:
         return None if self._first_exchange is None else self._first_exchange.endpoint
 
     async def _pause(self, pause_s: float) -> None:
-        if pause_s + ATTEMPT_S_MIN > self._policy.remaining_s():
-            raise self._policy.final_error()
-        log.info("retrying the request after an error: %s", self._policy.error)
+        if pause_s + ATTEMPT_S_MIN > self.policy.remaining_s():
+            raise self.policy.final_error()
+        log.info("retrying the request after an error: %s", self.policy.error)
         await waits.sleep(pause_s)
 
     async def _read(self, choice: NodeChoice) -> NodeResponse | None:
@@ -233,16 +226,12 @@ class RequestAttempts:
 
         if len(self._pool.node_endpoints) == 1 and self._request.only is None:
             return await self._attempt(self._started_at() or self._pool.node_endpoints[0])
-        is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_HEDGE_DELAY_S
+        is_bulk = self._request.path in (LISTING, COUNT) and self.policy.timeout_s >= 10 * PAGE_HEDGE_DELAY_S
         hedge_delay_s = PAGE_HEDGE_DELAY_S if is_bulk else QUIET_S
         if self._request.is_open_ended:  # A healthy node is silent for half of the attempt's timeout.
-            limit_s = min(attempt_timeout_s(self._request, self._policy, self._timeout_s), self._policy.remaining_s())
+            limit_s = min(self.policy.node_timeout_s_max(), self.policy.remaining_s())
             hedge_delay_s = max(hedge_delay_s, limit_s * OPEN_ENDED_SHARE)
-        race = Race(self._attempt, hedge_delay_s, self._pool.note_unavailable)
-        try:
-            return await race.first_result(delays_s)
-        finally:
-            await race.stop()
+        return await Race(self._attempt, hedge_delay_s, self._pool.note_unavailable).run(delays_s)
 
     async def _wait_for_lock(self, choice: NodeChoice) -> NodeResponse | None:
         """Wait at one node, and also at another whenever the latest one fails or seems to be down."""
@@ -266,10 +255,7 @@ class RequestAttempts:
             return {started: 0.0 if self._started_at() else min(choice.delays_s(used).values(), default=math.inf)}
 
         race = Race(attempt, math.inf)
-        try:
-            return await race.first_result(delays_s)
-        finally:
-            await race.stop()
+        return await race.run(delays_s)
 
     async def _attempt(self, endpoint: str, on_suspect: Callable[[], None] | None = None) -> NodeResponse | None:
         """Make one attempt. Return the successful response, or None if a retry may follow. Raise an error that is
@@ -278,29 +264,22 @@ class RequestAttempts:
         `on_suspect` is called if the node seems to be down, so that a lock request can also queue at another node.
         """
         request = self._request
-        policy = self._policy
+        policy = self.policy
         began_s = self._now_s()
-        token = (
-            self._new_token() if self._first_exchange is None else self._first_exchange.call.headers.get(NEW_TOKEN, "")
-        )
-        tokens = self._tokens
-        has_not_waited = self._first_exchange is not None and request.wait_s > 0
-        if not policy.may_be_applied and self._first_exchange is None:
-            is_keyless = request.is_key_optional and began_s < self._pool.keyless_until_s.get(
-                self._write_kind(endpoint), 0.0
-            )
-            policy.key = None if is_keyless else self._key
+        started = self._first_exchange
+        token = self._new_token() if started is None else started.call.headers.get(NEW_TOKEN, "")
+        if started is None and not policy.may_be_applied:
+            keyless_until_s = self._pool.keyless_until_s.get(self._write_kind(endpoint), 0.0)
+            policy.key = None if request.is_key_optional and began_s < keyless_until_s else self._key
         response = None
         try:
-            if self._first_exchange is None and not await self._pool.addresses.is_one_node(
-                endpoint, policy.connect_s()
-            ):
+            if started is None and not await self._pool.addresses.is_one_node(endpoint, policy.connect_s()):
                 return None
             response = await self._exchange(endpoint, token, on_suspect)
             self._pool.note_response(response, self._now_s() - began_s)
             if response.status < 400:
                 if token:
-                    tokens[token] = response
+                    self._tokens[token] = response
                 return response
             error = self._error_of(response)
         except KvstoreError as raised:
@@ -308,16 +287,17 @@ class RequestAttempts:
         waited_s = 0.0 if isinstance(error, NoNodeReachable) else self._now_s() - began_s
         if token:
             self._note_failed_acquire(token, error, waited_s)
-        if has_not_waited and isinstance(error, LockHeld) and policy.deadline_s - self._now_s() > self._timeout_s:
+        has_not_waited = started is not None and request.wait_s > 0
+        if has_not_waited and isinstance(error, LockHeld) and policy.deadline_s - self._now_s() > policy.timeout_s:
             self._pool.note_contended(request.path)  # Some of the wait is left, and the next attempt uses it.
             policy.retry_window_start_s = self._now_s()
             return None
         self._note_failure(endpoint, error, response)
-        if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > QUEUED_S_MIN):
+        if waited_s > policy.timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > QUEUED_S_MIN):
             policy.retry_window_start_s = self._now_s()  # The request waited for a lock until now.
         release_token = request.release_token if isinstance(error, OutcomeUnknown) else None
         if release_token and token and await release_token(token, min(RELEASE_TIMEOUT_S, policy.remaining_s() / 2)):
-            tokens.pop(token, None)
+            self._tokens.pop(token, None)
         return None
 
     def _write_kind(self, endpoint: str) -> tuple[object, ...]:
@@ -342,7 +322,7 @@ class RequestAttempts:
 
     def _note_no_response(self, endpoint: str, error: KvstoreError) -> KvstoreError:
         """Record that no node responded at this endpoint, and return the error."""
-        self._policy.connection_errors[endpoint] = error
+        self.policy.connection_errors[endpoint] = error
         if isinstance(error, NoNodeReachable) or not self._pool.liveness.responded_recently(endpoint):
             self._pool.deprioritize(endpoint)
         else:  # The node responds to other requests, so this one may only have waited too long for a quorum.
@@ -355,17 +335,13 @@ class RequestAttempts:
         If the node rejected a generated idempotency key, the next attempt uses a simpler kind. A sequence-numbered key
         (request id) is replaced by a random key, and a random key is dropped.
         """
-        policy = self._policy
+        policy = self.policy
         if self._request.is_weak and (response is None or response.status >= 500):
             self._pool.note_weak_failure(endpoint)
-        if not (
-            policy.key
-            and self._request.is_key_optional
-            and not policy.may_be_applied
-            and rejects_idempotency_key(error)
-        ):
+        optional_key = policy.key if self._request.is_key_optional and not policy.may_be_applied else None
+        if not (optional_key and rejects_idempotency_key(error)):
             policy.note_failure(endpoint, error, response is not None and "Idempotent-Replayed" in response.headers)
-        elif policy.key.startswith(request_ids.PREFIX):
+        elif optional_key.startswith(request_ids.PREFIX):
             self._may_have_id = False
         else:
             self._pool.keyless_until_s[self._write_kind(endpoint)] = self._now_s() + KEYLESS_S
@@ -381,15 +357,14 @@ class RequestAttempts:
             return
         self._tokens.pop(token, None)
         is_down = isinstance(error, NoNodeReachable) and not {"is_there", "is_lasting"} & set(error.fields)
-        self._pool.was_reached |= is_down and self._policy.may_be_applied
+        self._pool.was_reached |= is_down and self.policy.may_be_applied
 
     async def _exchange(self, endpoint: str, token: str, on_suspect: Callable[[], None] | None) -> NodeResponse:
         """Send one attempt, or continue the attempt that _try_fast_path() started."""
         pool = self._pool
-        policy = self._policy
-        delivery = Delivery(pool, self._request, policy, endpoint)
-        exchange = self._first_exchange
-        if exchange is not None:
+        policy = self.policy
+        delivery = Delivery(policy, endpoint)
+        if (exchange := self._first_exchange) is not None:
             self._first_exchange = None
             return await delivery.run(exchange.call, exchange, policy.attempt_deadline_s(), on_suspect)
         if pool.follower is not None:
@@ -417,9 +392,8 @@ class RequestAttempts:
 
     def _prepare_call(self, endpoint: str, token: str, deadline_s: float) -> Call:
         """Choose the idempotency key of one attempt, and build its HTTP request."""
-        request = self._request
         pool = self._pool
-        policy = self._policy
+        policy = self.policy
         if policy.key and self._may_have_id and not policy.may_be_applied:
             self._id = self._id or pool.ids.issue(endpoint)
             policy.key = policy.key if self._id is None else self._id.key
@@ -427,7 +401,7 @@ class RequestAttempts:
             self._may_date_key = False  # All attempts must have the same key, because a proxy may repeat any of them.
             if policy.key and (now_ms := pool.ids.node_ms(endpoint)):
                 policy.key = self._key = request_ids.with_creation_time(policy.key, now_ms)
-        call = build_call(request, policy, self._timeout_s, self._now_s(), deadline_s)
+        call = build_call(policy, self._now_s(), deadline_s)
         if policy.key and not policy.key.startswith(request_ids.PREFIX) and pool.connections.uses_token(endpoint):
             call.headers |= self._authorization
         if token:

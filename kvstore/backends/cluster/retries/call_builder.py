@@ -11,7 +11,6 @@ from kvstore.api.durations import duration_text
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.api.paths import BATCH, GENERATED_KEY_PREFIX, LISTING
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
 from kvstore.backends.cluster.transport.messages import trace_headers
 from kvstore.backends.cluster.transport.node_endpoints import address_of
@@ -22,27 +21,20 @@ MARGIN_S_MAX = 0.5
 """The upper limit of the margin between the client's timeout and the timeout that is sent to a node."""
 NODE_TIMEOUT_S_MAX = 60.0
 """The longest timeout that a node accepts."""
-COUNT_TIMEOUT_S = 2.0
-"""The timeout that the first attempt of a count sends to the node, which responds after half of it at the latest.
-
-A long count therefore reports its progress every second. A retry gets the caller's whole timeout, and so does the only
-attempt of a client that does not retry.
-"""
 WAITED_S_MIN = 0.05
 """A shorter wait for a lock is reported as 0, so that a new request joins the end of the lock's queue."""
 
 
-def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: float, deadline_s: float) -> Call:
-    """Return the HTTP request for an attempt that ends at `deadline_s`. `timeout_s` is the timeout of the whole
-    request.
-    """
+def build_call(policy: RetryPolicy, now_s: float, deadline_s: float) -> Call:
+    """Return the HTTP request for an attempt that ends at `deadline_s`."""
+    request = policy.request
     query = {**request.query}
     headers = {**request.headers, **trace_headers()}
     remaining_s = deadline_s - now_s
     if key := policy.key:
         query["idempotency"] = _kind_of_key(key)
         headers["Idempotency-Key"] = key
-    if request.waiting_since_s is not None and remaining_s > timeout_s:
+    if request.waiting_since_s is not None and remaining_s > policy.timeout_s:
         # This header also keeps a request that waits for a lock out of shared requests.
         waited_s = now_s - request.waiting_since_s
         headers["KV-Waited"] = duration_text(waited_s if waited_s > WAITED_S_MIN else 0)
@@ -51,10 +43,9 @@ def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: f
         query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
     if request.is_timed:
         runs_once = key and request.path in (BATCH, LISTING)  # A retry would only wait for this attempt's result.
-        limit_s = attempt_timeout_s(request, policy, timeout_s) if request.is_open_ended else timeout_s
-        query["timeout"] = _node_timeout(
-            int(min(policy.deadline_s - now_s if runs_once else remaining_s, limit_s) * 1000)
-        )
+        limit_s = policy.node_timeout_s_max() if request.is_open_ended else policy.timeout_s
+        left_s = policy.deadline_s - now_s if runs_once else remaining_s
+        query["timeout"] = _node_timeout(int(min(left_s, limit_s) * 1000))
     target = f"{request.path}?{_query_text(tuple(query.items()))}" if query else request.path
     if request.change_id is not None:  # These parameters never repeat, so they stay out of the cache of queries.
         target += f"&change_id={request.change_id}"
@@ -63,13 +54,8 @@ def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: f
             target += f"&retry_after_ms={math.ceil((now_s - policy.began_s) * 1000)}&retry_at={address}"
     body = request.body
     if not isinstance(body, bytes):
-        body = body(max(remaining_s - timeout_s, min(request.wait_s, 0.0)))
+        body = body(max(remaining_s - policy.timeout_s, min(request.wait_s, 0.0)))
     return Call(request.method, target, headers, body)
-
-
-def attempt_timeout_s(request: Request, policy: RetryPolicy, timeout_s: float) -> float:
-    """Return the longest timeout that the next attempt of a count or a prefix delete sends to the node."""
-    return min(timeout_s, COUNT_TIMEOUT_S) if request.is_read and policy.is_first_of_several else timeout_s
 
 
 @lru_cache(256)

@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.node_request import Request
-from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
 from kvstore.backends.cluster.transport.connection_errors import timeout_error
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending
@@ -20,12 +18,12 @@ from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown
 
 
 class Delivery:
-    def __init__(self, pool: NodePool, request: Request, policy: RetryPolicy, endpoint: str) -> None:
-        self._pool = pool
-        self._request = request
+    def __init__(self, policy: RetryPolicy, endpoint: str) -> None:
+        self._pool = policy.pool
+        self._request = policy.request
         self._policy = policy
         self._endpoint = endpoint
-        self._now_s = pool.now_s
+        self._now_s = policy.pool.now_s
         self._is_written = False
         """Whether the node may have received the request. It is up to date once _send() has ended."""
 
@@ -46,9 +44,9 @@ class Delivery:
                 exchange.abandon()
         if response is not None:
             return response
-        raise (
-            OutcomeUnknown("the node stopped responding") if self._is_written else NoNodeReachable("connection timeout")
-        )
+        if self._is_written:
+            raise OutcomeUnknown("the node stopped responding")
+        raise NoNodeReachable("connection timeout")
 
     def _must_wait(self) -> bool:
         """Return True if only this node can report the write's outcome, and it may be stopping or the only node."""

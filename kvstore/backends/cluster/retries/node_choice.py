@@ -10,9 +10,7 @@ import math
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
-from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S
-from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
 from kvstore.backends.scheduling.race import Race
 from kvstore.errors import KvstoreError, NoNodeReachable
@@ -28,21 +26,15 @@ class NodeChoice:
     """The nodes that one request may still try. The owner must call stop() in the end."""
 
     def __init__(
-        self,
-        pool: NodePool,
-        request: Request,
-        route: Destination | None,
-        policy: RetryPolicy,
-        timeout_s: float,
-        on_failure: Callable[[str, KvstoreError], None],
+        self, policy: RetryPolicy, route: Destination | None, on_failure: Callable[[str, KvstoreError], None]
     ) -> None:
         """`on_failure` receives each endpoint that fails its probe, and must record that with the policy."""
-        self._pool = pool
-        self._request = request
+        self._pool = policy.pool
         self._route = route
         self._policy = policy
         self._on_failure = on_failure
-        self._probes = Race(self._probe, min(PROBE_TIMEOUT_S, timeout_s * NEXT_PROBE_SHARE), pool.deprioritize)
+        next_probe_s = min(PROBE_TIMEOUT_S, policy.timeout_s * NEXT_PROBE_SHARE)
+        self._probes = Race(self._probe, next_probe_s, self._pool.deprioritize)
 
     def pause_s(self) -> float:
         """Return the seconds until some node may be tried."""
@@ -77,9 +69,9 @@ class NodeChoice:
     def _endpoints(self) -> list[str]:
         if self._policy.only_endpoint is not None:
             return [self._policy.only_endpoint]
-        if (only := self._request.only) is not None:
+        if (only := self._policy.request.only) is not None:
             return self._pool.endpoints_of(only)
-        return list(self._pool.endpoints_in_order(self._route, self._request.is_weak))
+        return list(self._pool.endpoints_in_order(self._route, self._policy.request.is_weak))
 
     def _needs_no_probe(self, endpoint: str) -> bool:
         if self._policy.only_endpoint is not None:

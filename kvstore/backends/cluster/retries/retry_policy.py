@@ -58,6 +58,12 @@ OPEN_ENDED_SHARE = 0.7
 
 The node starts no further work after half of the timeout, and needs some time to finish.
 """
+COUNT_TIMEOUT_S = 2.0
+"""The timeout that the first attempt of a count sends to the node, which responds after half of it at the latest.
+
+A long count therefore reports its progress every second. A retry gets the caller's whole timeout, and so does the only
+attempt of a client that does not retry.
+"""
 
 _MESSAGES: dict[type[KvstoreError], str] = {
     NoNodeReachable: "Cannot connect to any node ({}). Nothing was done.",
@@ -75,9 +81,9 @@ class RetryPolicy:
     """Tracks the deadline and the failures of one request, and decides whether and when the request is retried."""
 
     def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
-        self._pool = pool
-        self._request = request
-        self._timeout_s = timeout_s
+        self.pool = pool
+        self.request = request
+        self.timeout_s = timeout_s
         self._now_s = pool.now_s
         self.began_s = self._now_s()
         self.retry_window_start_s = self.began_s
@@ -94,8 +100,7 @@ class RetryPolicy:
         """The last error response of a node. It explains more than a later attempt that the deadline cut off."""
         self._was_reached = pool.was_reached
         """Whether an earlier request has found a node at the client's endpoints."""
-        key = request.idempotency_key
-        self.key = key
+        self.key = key = request.idempotency_key
         """The idempotency key of the current attempt. After a lost response, the key no longer changes."""
         self.may_be_applied = key is not None and not request.is_key_optional and key.startswith(GENERATED_KEY_PREFIX)
         """Whether an earlier attempt may have been applied.
@@ -106,18 +111,13 @@ class RetryPolicy:
         self.only_endpoint: str | None = None
         """The endpoint that may have received a write with a change id."""
 
-    @property
-    def is_first_of_several(self) -> bool:
-        """True if no attempt has failed yet, and a node that fails would be tried again."""
-        return self.error is None and self._pool.retry
-
     def remaining_s(self) -> float:
         """Return the number of seconds during which further attempts may start.
 
         Until a node has queued a lock request, the request is retried only for the ordinary timeout, and not for the
         whole time that the caller would wait for the lock.
         """
-        window_s = max(self._timeout_s, TIMEOUT_S) if self.may_be_applied else self._timeout_s
+        window_s = max(self.timeout_s, TIMEOUT_S) if self.may_be_applied else self.timeout_s
         return min(self.deadline_s, self.retry_window_start_s + window_s) - self._now_s()
 
     def has_time_for_attempt(self) -> bool:
@@ -126,7 +126,7 @@ class RetryPolicy:
         """
         is_known_to_have_failed = self.key is not None and self.error is not None and not self.may_be_applied
         needs_margin = is_known_to_have_failed or self._current_rate_limit() is not None
-        needed_s = min(KEYED_ATTEMPT_S_MIN, self._timeout_s / 10) if needs_margin else ATTEMPT_S_MIN
+        needed_s = min(KEYED_ATTEMPT_S_MIN, self.timeout_s / 10) if needs_margin else ATTEMPT_S_MIN
         return self.remaining_s() >= needed_s
 
     def attempt_deadline_s(self) -> float:
@@ -134,30 +134,35 @@ class RetryPolicy:
         retry.
         """
         half_s = (self.deadline_s - self._now_s()) / 2
-        is_split = self._request.may_repeat and not self._request.wait_s
-        if self.key or self._request.change_id:
+        is_split = self.request.may_repeat and not self.request.wait_s
+        if self.key or self.request.change_id:
             is_split = half_s >= KEYED_ATTEMPT_S_MIN
-        if is_split and self._request.is_open_ended:
+        if is_split and self.request.is_open_ended:
             return self._now_s() + 2 * half_s * OPEN_ENDED_SHARE
         return self.deadline_s - half_s if is_split else self.deadline_s
 
+    def node_timeout_s_max(self) -> float:
+        """Return the longest timeout that the next attempt of a count or a prefix delete sends to the node."""
+        is_first_of_several = self.error is None and self.pool.retry
+        return min(self.timeout_s, COUNT_TIMEOUT_S) if self.request.is_read and is_first_of_several else self.timeout_s
+
     def connect_s(self) -> float:
         """Return how long connecting may take from now. It has all of the call's time, but not that of a lock wait."""
-        return min(self.deadline_s - self._now_s(), self._timeout_s)
+        return min(self.deadline_s - self._now_s(), self.timeout_s)
 
     def note_failure(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:
         """Record when this endpoint may be tried again, or raise the error that ends the request.
 
         `is_replay` means that the error is the stored response to an earlier attempt, which every node would repeat.
         """
-        request = self._request
+        request = self.request
         if error.status == NOT_FOUND and is_foreign(error):
             error = self._interpret_foreign_404(error)
         if error.status is not None:
             self._last_response = error
         may_retry = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
         if is_rate_limited(error):
-            self._pool.last_rate_limit = self._now_s(), error
+            self.pool.last_rate_limit = self._now_s(), error
             may_retry = request.waits_for_rate_limit or self.may_be_applied
         if isinstance(error, OutcomeUnknown):
             may_retry = self._note_unknown_outcome(endpoint, error)
@@ -190,21 +195,21 @@ class RetryPolicy:
     def _note_unknown_outcome(self, endpoint: str, error: OutcomeUnknown) -> bool:
         """Record that an attempt may have been applied, and return True if a retry can find out."""
         self.may_be_applied = True
-        if self._request.change_id is None:
-            return self._request.may_repeat or self.key is not None
+        if self.request.change_id is None:
+            return self.request.may_repeat or self.key is not None
         was_retry, self.only_endpoint = self.only_endpoint is not None, endpoint
         return not was_retry or error.status is None or is_foreign(error)  # A node that cannot tell now never will.
 
     def _schedule_retry(self, endpoint: str, error: KvstoreError) -> None:
         self._delays_s[endpoint] = BACKOFF.next_delay_s(self._delays_s.get(endpoint, BACKOFF.first_s))
-        pause_s = BACKOFF.with_jitter(self._delays_s[endpoint], self._pool.random.uniform)
+        pause_s = BACKOFF.with_jitter(self._delays_s[endpoint], self.pool.random.uniform)
         is_limited = is_rate_limited(error)
         pause_s = max(pause_s, retry_after_s(error) if is_limited else error.fields.get("retry_after", 0.0))
-        is_lasting = "is_lasting" in error.fields or error.code == self._request.lasting_code
-        skip_endpoint = not (self._pool.retry or self._is_in_doubt or is_limited) or is_lasting
+        is_lasting = "is_lasting" in error.fields or error.code == self.request.lasting_code
+        skip_endpoint = not (self.pool.retry or self._is_in_doubt or is_limited) or is_lasting
         self.not_before_s[endpoint] = math.inf if skip_endpoint else self._now_s() + pause_s
         if is_limited and not skip_endpoint and pause_s < self.remaining_s() / 2:
-            for other in self._pool.node_endpoints:
+            for other in self.pool.node_endpoints:
                 self.not_before_s[other] = max(self.not_before_s.get(other, 0.0), self.not_before_s[endpoint])
 
     def _interpret_foreign_404(self, error: KvstoreError) -> KvstoreError:
@@ -214,13 +219,13 @@ class RetryPolicy:
         after it forwarded the request.
         """
         has_clock_of_node = (self.key or "").startswith(request_ids.PREFIX)
-        self._pool.was_reached = self._was_reached or has_clock_of_node
-        return unconfirmed_write_error(error) if self._pool.was_reached and not self._request.is_read else error
+        self.pool.was_reached = self._was_reached or has_clock_of_node
+        return unconfirmed_write_error(error) if self.pool.was_reached and not self.request.is_read else error
 
     def final_error(self) -> KvstoreError:
         """Return the error for a request that has run out of time or of nodes to try."""
         if self.error is None:
-            detail = f"Timeout: {self._timeout_s:g} s is too short to contact a node. Nothing was sent."
+            detail = f"Timeout: {self.timeout_s:g} s is too short to contact a node. Nothing was sent."
             return self.unsent_error(NotApplied(detail))
         if self._is_in_doubt:
             return self._unknown_outcome_error(self.error)
@@ -233,7 +238,7 @@ class RetryPolicy:
         if not self.may_be_applied or isinstance(error, OutcomeUnknown):
             return error
         return OutcomeUnknown(
-            f"Outcome unknown: a response was lost and no retry succeeded within {self._timeout_s:g} s, so the write "
+            f"Outcome unknown: a response was lost and no retry succeeded within {self.timeout_s:g} s, so the write "
             f"may or may not have been applied. The last retry failed with: {error}"
         )
 
@@ -250,7 +255,7 @@ class RetryPolicy:
 
     def _current_rate_limit(self) -> KvstoreError | None:
         """Return the error of a rate limit that holds up this request, or the client's requests ahead of it."""
-        if (last := self._pool.last_rate_limit) is None:
+        if (last := self.pool.last_rate_limit) is None:
             return None
         seen_s, error = last
         is_current = self.began_s <= seen_s and self._now_s() < seen_s + retry_after_s(error) + RATE_LIMIT_SLACK_S

@@ -41,7 +41,7 @@ class NearestEndpoints:
         self._times_s = times_s
         self._table = table
         self.silent = set(times_s).difference(responding)
-        self.unavailable = set() if table is None else set(times_s) - table.healthy_endpoints()
+        self.unavailable = set() if table is None else set(times_s) - table.healthy_endpoints
         self.failed_weak: set[str] = set()
 
     def endpoint_for(self, route: Destination | None, is_weak: bool) -> str | None:
@@ -49,7 +49,7 @@ class NearestEndpoints:
         if not (usable := self.responding()):
             return None
         if not is_weak:
-            usable = self._available(usable)
+            usable = [endpoint for endpoint in usable if endpoint not in self.unavailable] or usable
         limit_s = near_limit_s(self._times_s[usable[0]])
         near = [endpoint for endpoint in usable if self._times_s[endpoint] <= limit_s]
         if is_weak:
@@ -66,7 +66,3 @@ class NearestEndpoints:
     def rank(self, endpoint: str) -> tuple[bool, float]:
         """Return a sort key that puts near endpoints first and silent ones last."""
         return endpoint in self.silent or endpoint not in self._times_s, self._times_s.get(endpoint, 0.0)
-
-    def _available(self, endpoints: list[str]) -> list[str]:
-        """Return those of the endpoints that are available, or all of them if none is."""
-        return [endpoint for endpoint in endpoints if endpoint not in self.unavailable] or endpoints

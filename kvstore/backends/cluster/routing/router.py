@@ -26,10 +26,11 @@ from typing import TypeVar
 
 import msgspec
 
+from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.routing.nearest import NearestEndpoints
 from kvstore.backends.cluster.routing.round_trips import RoundTrips
 from kvstore.backends.cluster.routing.route import Destination, route_of
-from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview
+from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview, member_overviews
 from kvstore.backends.scheduling import timers, waits
 from kvstore.storage.unpatched import monotonic
 
@@ -71,8 +72,6 @@ class Router:
     refresh. Without an event loop, a refresh makes progress whenever one of the client's blocking calls waits.
     """
 
-    route_of = staticmethod(route_of)
-
     def __init__(
         self, endpoints: Sequence[str], fetch_overview: FetchOverview, ping: Ping, source: random.Random | None = None
     ) -> None:
@@ -88,7 +87,6 @@ class Router:
         self.round_trips = RoundTrips()
         self.nearest: NearestEndpoints | None = None
         """The endpoints by distance, or None unless some are far."""
-        self._is_measured = False
         self._weak_endpoint: str | None = None
         """The first node that was alive but unavailable. It keeps the weak requests until a refresh finds others."""
         self._is_complete = False
@@ -104,9 +102,12 @@ class Router:
         """The latest refresh that was started on the event loop."""
 
     @staticmethod
-    def route_to_primary(key: bytes) -> Destination:
-        """Return the destination for a request that should go to this key's primary."""
-        return Destination(key, to_primary=True)
+    def route_of(request: Request, may_wait: bool) -> Destination | None:
+        """Return the destination of a request. Unless `may_wait` is set, a lock request does not join the queue."""
+        if request.routing_key is not None:
+            return Destination(request.routing_key, to_primary=True)
+        joins_queue = may_wait and request.wait_s > 0
+        return route_of(request.method, request.path, request.query, request.headers, waits=joins_queue)
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Refresh the routing table on this event loop from now on."""
@@ -241,43 +242,27 @@ class Router:
         round_trips.begin_refresh(endpoints)
         far_before = round_trips.far()
         bodies = await waits.gather(self._sample(self._fetch_overview, endpoint) for endpoint in endpoints)
-        overviews = self._member_overviews(dict(zip(endpoints, bodies, strict=True)))
+        received = {endpoint: body for endpoint, body in zip(endpoints, bodies, strict=True) if body is not None}
+        overviews = member_overviews(_decode_overviews(received))
+        for endpoint in received.keys() - overviews.keys():
+            round_trips.forget(endpoint)
         self._table = RoutingTable.from_overviews(overviews, self._replica_offset)
         # A node that is cut off may be unable to check the access token for an overview, but a ping needs no token.
         known = round_trips.times_s() if self.nearest is not None else ()
-        to_ping = {
-            endpoint
-            for endpoint, body in zip(endpoints, bodies, strict=True)
-            if body is None and endpoint not in far_before and (endpoint in known or not overviews)
-        }
+        silent = set(endpoints) - received.keys() - far_before
+        to_ping = silent.intersection(known) if overviews else silent
         responding = set(overviews)
         for _ in range(EXTRA_SAMPLES):
             pinged = list(to_ping | round_trips.doubtful())
             responding.update(compress(pinged, await waits.gather(self._sample(self._ping, each) for each in pinged)))
             to_ping = set()
         self._update_nearest(responding)
-        self._is_measured = True
         if self._table is not None:
             self._weak_endpoint = None
         self._schedule_refresh(is_confirmed=round_trips.far() <= far_before)
 
     async def _sample(self, request: Callable[[str, float], Awaitable[T]], endpoint: str) -> T:
         return await self.round_trips.sample(endpoint, partial(request, endpoint, REFRESH_TIMEOUT_S))
-
-    def _member_overviews(self, bodies: Mapping[str, bytes | None]) -> dict[str, RoutingOverview]:
-        """Decode the responses of the cluster's members, and discard the round-trip times of any other servers."""
-        overviews: dict[str, RoutingOverview] = {}
-        for endpoint, body in bodies.items():
-            if body is None:
-                continue
-            with suppress(msgspec.MsgspecError):  # The server is not a node, or runs an incompatible release.
-                overview = decode_overview(body)
-                first = next(iter(overviews.values()), overview)
-                if overview.is_from_member and overview.cluster_id == first.cluster_id:
-                    overviews[endpoint] = overview
-                    continue
-            self.round_trips.forget(endpoint)
-        return overviews
 
     def _update_nearest(self, responding: Collection[str]) -> None:
         """Route by distance if an endpoint is far, or if at most half have ever responded, as at a cut-off site."""
@@ -301,3 +286,11 @@ class Router:
 
     def _jittered_deadline_s(self, seconds: float) -> float:
         return self._now_s() + seconds * self._random.uniform(1 - REFRESH_JITTER, 1 + REFRESH_JITTER)
+
+
+def _decode_overviews(bodies: Mapping[str, bytes]) -> dict[str, RoutingOverview]:
+    overviews = {}
+    for endpoint, body in bodies.items():
+        with suppress(msgspec.MsgspecError):  # The server is not a node, or runs an incompatible release.
+            overviews[endpoint] = decode_overview(body)
+    return overviews

@@ -65,6 +65,12 @@ decode_overview = msgspec.json.Decoder(RoutingOverview).decode
 """Decodes a response to GET /v1/cluster. Raises msgspec.MsgspecError if the body is not a valid overview."""
 
 
+def member_overviews(overviews: Mapping[str, RoutingOverview]) -> dict[str, RoutingOverview]:
+    """Return the overviews that come from the members of one cluster. The first member decides which cluster."""
+    cluster_id = next((each.cluster_id for each in overviews.values() if each.is_from_member), None)
+    return {url: each for url, each in overviews.items() if each.is_from_member and each.cluster_id == cluster_id}
+
+
 class RoutingTable:
     """Maps keys to endpoints, according to the topology and the node health at one moment. A table is immutable."""
 
@@ -82,13 +88,13 @@ class RoutingTable:
         """
         self._overview = overview
         self._endpoints = endpoints
-        self._healthy = frozenset(healthy)
+        self._healthy = healthy
         self._replica_offset = replica_offset
         self._zones = {member.name: member.zone for member in overview.members}
         self._names = {member.node_id: member.name for member in overview.members}
         self.all_are_replicas = overview.n >= len(self._zones)
         """Whether every node stores every key."""
-        self._chosen: dict[tuple[int, bool], str | None] = {}
+        self.healthy_endpoints = {endpoint for name, endpoint in endpoints.items() if name in healthy}
         self._replicas: dict[tuple[int, bool], tuple[str, ...]] = {}
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
@@ -105,17 +111,9 @@ class RoutingTable:
         the remaining responses say so, because a partitioned node reports itself as healthy and all other nodes as
         unhealthy.
         """
-        overviews = {endpoint: overview for endpoint, overview in overviews.items() if overview.is_from_member}
-        first = next(iter(overviews.values()), None)
-        if first is None:
-            return None
-        epoch = max(overview.epoch for overview in overviews.values() if overview.cluster_id == first.cluster_id)
-        newest = (first.cluster_id, epoch)
-        current = {
-            endpoint: overview
-            for endpoint, overview in overviews.items()
-            if (overview.cluster_id, overview.epoch) == newest
-        }
+        overviews = member_overviews(overviews)
+        epoch = max((overview.epoch for overview in overviews.values()), default=0)
+        current = {endpoint: overview for endpoint, overview in overviews.items() if overview.epoch == epoch}
         endpoints: dict[str, str] = {}
         for endpoint, overview in current.items():
             endpoints.setdefault(overview.node, endpoint)
@@ -129,12 +127,11 @@ class RoutingTable:
 
     def endpoint_for(self, route: Destination) -> str | None:
         """Return the endpoint to try first, or None if the choice makes no difference or no suitable node is known."""
-        if self.all_are_replicas and not route.to_primary:
-            return None
-        choice = (partition_of(route.key, self._overview.partitions), route.to_primary)
-        if choice not in self._chosen:
-            self._chosen[choice] = self._choose(*choice)
-        return self._chosen[choice]
+        if route.to_primary or not self.all_are_replicas:
+            for endpoint in self.replica_endpoints(route):  # As in the cluster, the first healthy one is the primary.
+                if endpoint in self.healthy_endpoints:
+                    return endpoint
+        return None
 
     def replica_endpoints(self, route: Destination) -> tuple[str, ...]:
         """Return the known endpoints of the key's replicas, healthy or not, in the order of preference."""
@@ -144,21 +141,10 @@ class RoutingTable:
             self._replicas[choice] = tuple(self._endpoints[name] for name in names if name in self._endpoints)
         return self._replicas[choice]
 
-    def healthy_endpoints(self) -> set[str]:
-        """Return the endpoints of the nodes that most nodes consider healthy."""
-        return {endpoint for name, endpoint in self._endpoints.items() if name in self._healthy}
-
     def without(self, endpoint: str) -> RoutingTable:
         """Return a copy of this table that never chooses the given endpoint."""
         remaining = {name: other for name, other in self._endpoints.items() if other != endpoint}
         return RoutingTable(self._overview, remaining, self._healthy, self._replica_offset)
-
-    def _choose(self, partition: int, to_primary: bool) -> str | None:
-        """Choose the endpoint for a partition. As in the cluster, the primary is the first healthy replica."""
-        names = self._replica_names(partition, to_primary)
-        return next(
-            (self._endpoints[name] for name in names if name in self._healthy and name in self._endpoints), None
-        )
 
     def _replica_names(self, partition: int, to_primary: bool) -> tuple[str, ...]:
         if placement := self._overview.placement:

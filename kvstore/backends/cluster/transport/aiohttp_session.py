@@ -23,10 +23,11 @@ from kvstore.api.addresses import HostPort
 from kvstore.api.shared_calls import Call
 from kvstore.api.user_agent import USER_AGENT
 from kvstore.backends.cluster.transport.connection_errors import (
-    CLOSED_BEFORE_REQUEST,
     NOT_HTTP,
     connect_error,
+    early_close_error,
     lost_response_error,
+    timeout_error,
 )
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -39,6 +40,7 @@ from kvstore.backends.cluster.transport.sockets import (
 )
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling.tasks import ignore_error
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
 
@@ -67,13 +69,13 @@ class AiohttpSession:
         )
 
     async def send(self, endpoint: str, call: Call, timeout_s: float) -> NodeResponse:
-        """Send one request, and return the response. Raise TimeoutError or KvstoreError if no response arrives."""
+        """Send one request, and return the response. Raise KvstoreError if no response arrives."""
         limits = aiohttp.ClientTimeout(total=timeout_s, connect=timeout_s * CONNECT_SHARE, ceil_threshold=math.inf)
         try:
             async with self.request(endpoint, call.method, call.target, limits, call.headers, call.body) as response:
                 return NodeResponse(response.status, response.headers, await response.read(), endpoint)
-        except TimeoutError:  # Some timeout errors are also ClientErrors, and must not be caught below.
-            raise
+        except TimeoutError as error:  # Some timeout errors are also ClientErrors, so this comes first.
+            raise timeout_error(call.method, timeout_s) from error
         except aiohttp.ClientError as error:
             raise lost_response_error(call.method, str(error) or type(error).__name__) from error
 
@@ -130,7 +132,7 @@ async def _send_once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHand
         raise connect_error(error.os_error, _endpoint_of(request.url)) from error
     except aiohttp.ConnectionTimeoutError as error:
         raise connect_error(error, _endpoint_of(request.url)) from error
-    except TimeoutError:  # This is an OSError too, but Connections.send() reports it together with the timeout.
+    except TimeoutError:  # This is an OSError too, but AiohttpSession.send() reports it together with the timeout.
         raise
     except aiohttp.ClientResponseError as error:
         raise lost_response_error(request.method, NOT_HTTP) from error
@@ -205,13 +207,9 @@ class _Connector(aiohttp.TCPConnector):
             self._unused.discard(fd)
             # A peer that sends data before the first request is not a node, and the error says so.
             if not is_unusable(fd, is_new):
-                if (
-                    is_new
-                    and req.is_ssl()
-                    and connection.protocol is not None
-                    and (closed := connection.protocol.closed)
-                ):
-                    closed.add_done_callback(lambda done: done.cancelled() or done.exception())  # Avoids a log entry.
+                protocol = connection.protocol
+                if is_new and req.is_ssl() and protocol is not None and (closed := protocol.closed):
+                    closed.add_done_callback(ignore_error)
                     _close_futures[req] = closed
                 return connection
             if is_new:
@@ -235,8 +233,7 @@ async def _early_close_error(connection: Connection) -> NoNodeReachable:
         async with timers.timeout(TLS_ALERT_WAIT_S):
             await connection.protocol.read()
     except (aiohttp.ClientError, aiohttp.EofStream, OSError) as error:
-        if reason := certificate_failure(error):
-            return certificate_error(reason)
+        return early_close_error(error)
     finally:
         connection.close()
-    return NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
+    return early_close_error()

@@ -54,7 +54,7 @@ class BlockingTransport(SmallClient[BlockingConnection]):
         idle = self._idle[connection.endpoint]
         idle.append(connection)
         if self.is_closed:
-            self._close_idle_connections()
+            self.close_idle_connections()
         try:
             if connection.last_used_s - idle[0].last_used_s > IDLE_TIMEOUT_S:
                 idle.popleft().close()
@@ -64,13 +64,9 @@ class BlockingTransport(SmallClient[BlockingConnection]):
     def close(self) -> None:
         """Close the idle connections, and each busy one when its request ends."""
         self.is_closed = True
-        self._close_idle_connections()
+        self.close_idle_connections()
 
-    def reset_after_fork(self) -> None:
-        """Forget the parent's connections. Closing the child's copies of them does not disturb the parent."""
-        self._close_idle_connections()
-
-    def _close_idle_connections(self) -> None:
+    def close_idle_connections(self) -> None:
         for idle in list(self._idle.values()):
             with suppress(IndexError):
                 while True:

@@ -14,15 +14,9 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, connect_error
-from kvstore.backends.cluster.transport.sockets import (
-    IDLE_TIMEOUT_S,
-    input_waiter,
-    is_unusable,
-    prepare_socket,
-)
+from kvstore.backends.cluster.transport.connection_errors import connect_error, early_close_error
+from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, input_waiter, is_unusable, prepare_socket
 from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE, suspend
-from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
 from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.unpatched import NativeSocket, monotonic
@@ -99,9 +93,8 @@ class BlockingConnection:
             self.receive()
         except OSError as error:
             raise_if_interruption(error)
-            if reason := certificate_failure(error):
-                return certificate_error(reason)
-        return NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
+            return early_close_error(error)
+        return early_close_error()
 
     def close(self) -> None:
         """Close the socket without a TLS shutdown, which in a forked child would end the parent's session."""

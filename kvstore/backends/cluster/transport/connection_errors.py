@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from kvstore.api.connection_problems import CERTIFICATE, PROTOCOL
 from kvstore.backends.cluster.transport.messages import READ_METHODS
 from kvstore.backends.cluster.transport.sockets import port_of
-from kvstore.backends.tls_errors import certificate_failure, handshake_failure
+from kvstore.backends.tls_errors import certificate_error, certificate_failure, handshake_failure
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
 DEFAULT_NODE_PORT = 7001
@@ -63,6 +63,12 @@ def connect_error(error: BaseException, endpoint: str) -> NoNodeReachable:
     if url.scheme == "https" and isinstance(error, TimeoutError | ConnectionResetError):
         return NoNodeReachable(reason + port_hint(endpoint), connection_problem=PROTOCOL)
     return NoNodeReachable(reason + port_hint(endpoint))
+
+
+def early_close_error(cause: BaseException | None = None) -> NoNodeReachable:
+    """Return the error for a connection that the server closed before a request. `cause` may be a TLS alert."""
+    reason = certificate_failure(cause)
+    return certificate_error(reason) if reason else NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
 
 
 def port_hint(endpoint: str) -> str:

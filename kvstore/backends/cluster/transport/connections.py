@@ -26,7 +26,6 @@ from urllib.parse import unquote
 
 from kvstore.api.addresses import parse_endpoints, without_user
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.transport.connection_errors import timeout_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import NodeResponse, trace_headers
 from kvstore.backends.cluster.transport.node_endpoints import url_of
@@ -60,7 +59,7 @@ class Connections:
         self.credentials = credentials
         self.addresses = KnownAddresses()
         self.blocking: BlockingTransport | None = None
-        """Sends the requests of blocking calls. The owner sets it, if there are such calls."""
+        """Sends the requests of blocking calls. The owner sets it before open(), if there are such calls."""
         self._release: Callable[[], object] = lambda: None
 
     def open(self, pipeline: Pipeline | None = None) -> None:
@@ -72,16 +71,8 @@ class Connections:
         """
         self._release()
         self._loop = asyncio.get_running_loop()
-        self._pools = _Pools(pipeline)
+        self._pools = _Pools(pipeline, self.blocking)
         self._release = weakref.finalize(self, _release_pools, self._pools, self._loop, os.getpid())
-
-    def add_close_callback(self, close: Callable[[], None]) -> None:
-        """Register a function that closes further connections when these connections are closed.
-
-        In a forked child, the function is never called and is kept alive, so that the parent's connections are not
-        disturbed.
-        """
-        self._pools.close_callbacks.append(close)
 
     @property
     def belong_to_running_loop(self) -> bool:
@@ -92,8 +83,8 @@ class Connections:
         """Close the connections. Requests in progress fail."""
         if self.belong_to_running_loop:
             self._pools.is_closed = True
-            for close in self._pools.close_callbacks:
-                close()
+            for small_client in self._pools.small_clients:
+                small_client.close()
             if self._pools.session is not None:
                 await self._pools.session.close()
         else:
@@ -127,10 +118,7 @@ class Connections:
             raise ValueError("Invalid request: a header contains a control character. Nothing was sent.")
         if (small_client := self.blocking if waits.is_blocking() else self._pools.pipeline) is not None:
             return await small_client.send_alone(endpoint, call, timeout_s, connect_s or timeout_s, on_written)
-        try:
-            return await self._session().send(endpoint, call, timeout_s)
-        except TimeoutError as error:
-            raise timeout_error(method, timeout_s) from error
+        return await self._session().send(endpoint, call, timeout_s)
 
     def stream(
         self, endpoint: str, target: str, headers: Mapping[str, str], silence_s: float, connect_s: float | None = None
@@ -176,11 +164,10 @@ class Connections:
 class _Pools:
     """The connection pools of one event loop. They are a separate object so that a finalizer can hold them."""
 
-    def __init__(self, pipeline: Pipeline | None) -> None:
+    def __init__(self, pipeline: Pipeline | None, blocking: BlockingTransport | None) -> None:
         self.pipeline = pipeline
         self.session: AiohttpSession | None = None
-        self.close_callbacks: list[Callable[[], None]] = []
-        """The functions that were registered with Connections.add_close_callback()."""
+        self.small_clients = [each for each in (pipeline, blocking) if each is not None]
         self.is_closed = False
 
 
@@ -204,6 +191,6 @@ def _release_pools(pools: _Pools, loop: asyncio.AbstractEventLoop, pid: int) -> 
         pools.is_closed = True
         if pools.session is not None:
             pools.session.close_without_loop()
-        for close in pools.close_callbacks:
+        for small_client in pools.small_clients:
             with suppress(RuntimeError):  # The loop may be closed already.
-                close()
+                small_client.close()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import socket
 from collections import defaultdict
 from typing import Any
 from urllib.parse import urlsplit
@@ -21,10 +20,7 @@ from kvstore.backends.cluster.transport.messages import Pending
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline_connection import PipelineConnection, PipelineExchange, resolve_all
 from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
-from kvstore.backends.cluster.transport.sockets import (
-    IDLE_TIMEOUT_S,
-    new_keepalive_socket,
-)
+from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, new_keepalive_socket
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NoNodeReachable
@@ -136,16 +132,12 @@ class Pipeline(SmallClient[PipelineConnection]):
     def _start(self, endpoint: str, exchanges: list[PipelineExchange]) -> None:
         if (connection := self._take_idle(endpoint)) is not None:
             self._write(connection, exchanges)
-        else:
-            self._start_connecting(endpoint, exchanges)
-
-    def _start_connecting(self, endpoint: str, exchanges: list[PipelineExchange]) -> None:
-        if self.is_closed:
+        elif self.is_closed:
             resolve_all(exchanges, Pending.NOT_SENT)
-            return
-        task = self.loop.create_task(self._connect(endpoint, exchanges), name="connect to a node")
-        self._connecting[task] = exchanges
-        task.add_done_callback(self._connecting.pop)
+        else:
+            task = self.loop.create_task(self._connect(endpoint, exchanges), name="connect to a node")
+            self._connecting[task] = exchanges
+            task.add_done_callback(self._connecting.pop)
 
     async def _connect(self, endpoint: str, exchanges: list[PipelineExchange]) -> None:
         """Open a connection for these calls. The sweep ends the attempt once none of them waits for it."""
@@ -162,42 +154,32 @@ class Pipeline(SmallClient[PipelineConnection]):
         return connection
 
     async def _open_at(self, endpoint: str, address_info: Any) -> PipelineConnection:
+        url = urlsplit(endpoint)
         try:
             sock = new_keepalive_socket(address_info)
             try:
                 sock.setblocking(False)
                 await self.loop.sock_connect(sock, address_info[4])
+                context = self._credentials.context() if url.scheme == "https" else None
             except BaseException:
                 sock.close()
                 raise
-            return await self._connection_over(sock, endpoint)
+            connection = PipelineConnection(self, endpoint, sock)
+            host = url.hostname if context else None
+            await self.loop.create_connection(lambda: connection, sock=sock, ssl=context, server_hostname=host)
         except (OSError, UnicodeError) as error:
             raise connect_error(error, endpoint) from error
-
-    async def _connection_over(self, sock: socket.socket, endpoint: str) -> PipelineConnection:
-        url = urlsplit(endpoint)
-        try:
-            context = self._credentials.context() if url.scheme == "https" else None
-        except BaseException:
-            sock.close()
-            raise
-        connection = PipelineConnection(self, endpoint, sock)
-        await self.loop.create_connection(
-            lambda: connection, sock=sock, ssl=context, server_hostname=url.hostname if context else None
-        )
         return connection
 
     def _write(self, connection: PipelineConnection, exchanges: list[PipelineExchange]) -> None:
         if not connection.is_accepted:  # send_alone() probes the connection for the calls that need that.
             resolve_all([each for each in exchanges if not self._may_carry(connection, each.call)], Pending.NOT_SENT)
-        exchanges = [exchange for exchange in exchanges if not exchange.result.done()]
         try:
             credentials = self._credentials.headers()
         except (KvstoreError, OSError, ValueError):  # Connections.send() will raise the error to the caller.
             credentials = {}
             resolve_all(exchanges, Pending.NOT_SENT)
-            exchanges = []
-        if exchanges:
+        if exchanges := [exchange for exchange in exchanges if not exchange.result.done()]:
             self._busy.add(connection)
             connection.write(exchanges, credentials)
         else:

@@ -19,7 +19,7 @@ from kvstore.api import shared_calls
 from kvstore.api.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
 from kvstore.api.paths import CALLS
 from kvstore.api.shared_calls import Call, CallResponse
-from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, NOT_HTTP, lost_response_error
+from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, early_close_error, lost_response_error
 from kvstore.backends.cluster.transport.messages import (
     READ_METHODS,
     ExchangeResult,
@@ -129,10 +129,8 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._partial_line = b""
         self._is_new = True
         self._is_reported = True
-        self._tls_failure: asyncio.Future[str | None] = pipeline.loop.create_future()
-        """A future that completes when the connection is lost, with an error message if the server rejected the TLS
-        handshake.
-        """
+        self._lost: asyncio.Future[Exception | None] = pipeline.loop.create_future()
+        """Completes when the connection is lost. Its result is the error that caused this, if there was one."""
         self.is_accepted = False
         """Whether the node is certain to respond on this connection even if it shuts down. See open_ports.py."""
         self._sent_s = 0.0
@@ -151,12 +149,10 @@ class PipelineConnection(asyncio.BufferedProtocol):
         is one.
         """
         try:
-            await timers.wait([self._tls_failure], TLS_ALERT_WAIT_S)
+            await timers.wait([self._lost], TLS_ALERT_WAIT_S)
         finally:
-            self.close(CLOSED_BEFORE_REQUEST)
-        if self._tls_failure.done() and (reason := self._tls_failure.result()):
-            return certificate_error(reason)
-        return NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
+            self.close()
+        return early_close_error(self._lost.result() if self._lost.done() else None)
 
     def write(
         self, exchanges: list[PipelineExchange], credentials: Mapping[str, str], *, is_reported: bool = True
@@ -208,8 +204,9 @@ class PipelineConnection(asyncio.BufferedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the calls that have no response yet when the connection closes."""
-        self._tls_failure.set_result(reason := certificate_failure(error))
-        if reason:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
+        self._lost.set_result(error)
+        # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
+        if reason := certificate_failure(error):
             resolve_all(self._exchanges, certificate_error(reason))
         if self._exchanges and error is None:
             self._parser.feed_eof(self._tls is not None and not _has_closure_alert(self._tls))
@@ -271,13 +268,10 @@ class PipelineConnection(asyncio.BufferedProtocol):
         is_shared = len(exchanges) > 1
         if is_shared and parser.status == 200:
             pipeline.sharing_endpoints.add(self.endpoint)
+            reason = "the response to the combined request has no result for this call"
             for exchange in exchanges:
                 if not exchange.result.done():
-                    exchange.resolve(
-                        lost_response_error(
-                            exchange.call.method, "the response to the combined request has no result for this call"
-                        )
-                    )
+                    exchange.resolve(lost_response_error(exchange.call.method, reason))
         else:
             response = response_of("POST" if is_shared else exchanges[0].call.method, parser, self.endpoint)
             if is_shared and parser.status < 500 and isinstance(response, NodeResponse):

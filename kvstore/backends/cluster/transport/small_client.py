@@ -16,7 +16,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from kvstore.api.paths import LIVE
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.transport.connecting import Closable, Connecting
-from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, timeout_error
+from kvstore.backends.cluster.transport.connection_errors import early_close_error, timeout_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
@@ -98,7 +98,7 @@ class SmallClient(ABC, Generic[ConnectionType]):
         if result is Pending.SLOW:
             raise timeout_error(call.method, timeout_s)
         if result is Pending.NOT_SENT:
-            raise NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
+            raise early_close_error()
         if isinstance(result, KvstoreError):
             raise result
         return result
