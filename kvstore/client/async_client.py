@@ -36,18 +36,12 @@ from kvstore.client.methods.overloads import WatchOptions
 from kvstore.client.methods.prefixes import AsyncPrefixes
 from kvstore.client.registration import AsyncRegistration
 from kvstore.client.session import AsyncSession
+from kvstore.client.watches.outage import Outage
 from kvstore.client.watches.watch import AsyncWatch
+from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import BadRequest
 from kvstore.storage.unpatched import monotonic
-from kvstore.values import (
-    Consistency,
-    Data,
-    Decision,
-    Duration,
-    LockInfo,
-    LockInfos,
-    Put,
-)
+from kvstore.values import Consistency, Data, Decision, Duration, LockInfo, LockInfos, Put
 
 T = TypeVar("T")
 HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
@@ -211,17 +205,11 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
                 raise BadRequest(detail, code="bad-parameter", parameter="key")
             prefix = to_text("a key", key)
             validation.key(prefix.encode())
-        watch: AsyncWatch = AsyncWatch(
-            self._open_store,
-            prefix,
-            values=bool(values),
-            initial=initial,
-            after=after,
-            max_outage=limit_s,
-            is_one_key=key is not None,
-            snapshot=bool(snapshot),
-            client_loop=self._loop,
+        outage = Outage(prefix, limit_s)
+        keys = WatchedKeys(
+            self._open_store, prefix, outage, values=bool(values), is_one_key=key is not None, snapshot=bool(snapshot)
         )
+        watch: AsyncWatch = AsyncWatch(keys, initial=initial, after=after, client_loop=self._loop)
         self._watches[watch] = None
         return watch
 
@@ -384,7 +372,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         """
         name = to_text("an election's name", name)
         candidate = optional(to_owner, "a candidate", candidate)
-        return self._new_lease_holder(AsyncElection, name, candidate, ttl, wait)
+        return self._new_lease_holder(AsyncElection, name, candidate, ttl, wait, permits=1)
 
     # ---------------------------------------------------------------------------------------------------------------
 
@@ -410,24 +398,15 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         return self._store
 
     def _new_lease_holder(
-        self,
-        kind: type[HolderType],
-        name: str,
-        owner: str | None,
-        ttl: Duration,
-        wait: Duration | None,
-        permits: int = 1,
+        self, kind: type[HolderType], name: str, owner: str | None, ttl: Duration, wait: Duration | None, permits: int
     ) -> HolderType:
-        ttl_s = to_seconds("ttl", ttl)
-        wait_s = to_wait_seconds(wait)
-        permits = to_int("permits", permits)
         holder = kind(
             self._open_store,
             name,
             owner,
-            ttl_s=ttl_s,
-            wait_s=wait_s,
-            permits=permits,
+            ttl_s=to_seconds("ttl", ttl),
+            wait_s=to_wait_seconds(wait),
+            permits=to_int("permits", permits),
             clock=self._clock,
             client_loop=self._loop,
         )

@@ -15,18 +15,17 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from itertools import takewhile
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from kvstore.backends.scheduling.shutdown import ShutdownGuard
 from kvstore.backends.scheduling.tasks import running_loop, start_background_task
 
-Cleanup = Callable[[], Coroutine[Any, Any, None]]
+Result = TypeVar("Result")
+Work = Callable[[], Coroutine[Any, Any, Result]]
 
 
 class RunOnLoop(Protocol):
-    def __call__(
-        self, work: Callable[[], Coroutine[Any, Any, Any]], close_soon: Callable[[], None] | None = None
-    ) -> Any:
+    def __call__(self, work: Work[Result], close_soon: Callable[[], None] | None = None) -> Result:
         """Run a coroutine on the background loop of a synchronous client, and return its result.
 
         A coroutine that closes an object comes with `close_soon`, which is called instead if the caller cannot wait.
@@ -41,7 +40,7 @@ class ClientLoop:
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
-        self._queued: deque[Cleanup] = deque()
+        self._queued: deque[Work[None]] = deque()
         self._cleanups: dict[asyncio.Task[None], None] = {}
 
     def is_bound_to(self, loop: asyncio.AbstractEventLoop | None) -> bool:
@@ -71,7 +70,7 @@ class ClientLoop:
             return True
         return False
 
-    def run_soon(self, cleanup: Cleanup) -> None:
+    def run_soon(self, cleanup: Work[None]) -> None:
         """Run a cleanup on the loop, unless the loop is closed or belongs to a parent process. Never block."""
         if self._loop is not None and self._pid == os.getpid():
             self._queued.append(cleanup)

@@ -127,11 +127,9 @@ class AsyncRegistration:
         """End the renewals, from any thread. Return False if this process was not renewing the key."""
         is_renewing = self in self._started and self._pid == os.getpid()
         self._started.discard(self)
-        if not is_renewing:
-            return False
-        if self._task is not None:
+        if is_renewing and self._task is not None:
             cancel_from_anywhere(self._task)
-        return True
+        return is_renewing
 
     async def _remove_key(self) -> None:
         await wait_until_ended(self._task)

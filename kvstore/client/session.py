@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.api.sessions import NEW, SessionVersions
 from kvstore.backends.arguments import optional, to_text
-from kvstore.backends.store import Store, StoreOpener
+from kvstore.backends.store import StoreOpener
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.errors import BadRequest
 from kvstore.values import Consistency
@@ -24,7 +24,7 @@ class AsyncSession(AsyncKeys):
         except ValueError as error:
             raise BadRequest(f"Invalid session header: {error}.", code="bad-parameter", parameter="header") from None
         super().__init__(consistency, versions)
-        self._open_client_store = opened
+        self._open_store = opened
 
     @property
     def header(self) -> str:
@@ -34,6 +34,3 @@ class AsyncSession(AsyncKeys):
         `KV-Session`.
         """
         return str(self._session)
-
-    async def _open_store(self) -> Store:
-        return await self._open_client_store()

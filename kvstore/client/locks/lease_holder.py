@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import start_background_task, wait_until_ended
+from kvstore.backends.scheduling.tasks import ignore_error, start_background_task, wait_until_ended
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
@@ -394,7 +394,7 @@ class AsyncLeaseHolder:
     async def _in_background(self, release: Coroutine[Any, Any, None]) -> None:
         """Run a release in a task of its own, so that cancelling the caller does not cancel it."""
         task = self._releasing = start_background_task(release, f"release of {self.name}")
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # Marks the error as retrieved.
+        task.add_done_callback(ignore_error)
         await self._result_of(task)
 
     async def _result_of(self, task: asyncio.Task[None]) -> None:

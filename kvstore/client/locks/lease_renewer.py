@@ -20,7 +20,6 @@ from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, start_background_task, wait_until_ended
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
-from kvstore.storage.unpatched import monotonic
 from kvstore.values import LockLease
 
 RENEW_AFTER = 1 / 3
@@ -38,7 +37,7 @@ class LeaseRenewer:
     """Tracks when one lease expires, and renews it in a background task between start() and stop()."""
 
     def __init__(
-        self, store: Store, lease: LockLease, sent_s: float, on_lost: Callable[[], None], clock: Clock = monotonic
+        self, store: Store, lease: LockLease, sent_s: float, on_lost: Callable[[], None], clock: Clock
     ) -> None:
         """Track a lease whose request was sent at the time `sent_s`. The renewal task calls `on_lost` at most once."""
         self.lease = lease

@@ -220,5 +220,4 @@ class Election(LeaseHolder):
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
-        found: Leader | None = self._run(self._election.leader)
-        return found
+        return self._run(self._election.leader)

@@ -10,12 +10,7 @@ from typing import Any, Unpack, overload
 
 from msgspec import UNSET, UnsetType
 
-from kvstore.backends.arguments import (
-    normalize_comparison,
-    normalize_operation,
-    optional,
-    to_seconds,
-)
+from kvstore.backends.arguments import normalize_comparison, normalize_operation, optional, to_seconds
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import TxnOptions
 from kvstore.errors import Exists, NotFound
@@ -101,9 +96,8 @@ class AsyncAtomicOperations(ClientBase):
             NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
-        total: int = await self._atomic_update(
-            Incr(key, by, min, max, ttl, if_match, fence), w, idempotency_key, timeout, consistency
-        )
+        operation = Incr(key, by, min, max, ttl, if_match, fence)
+        total: int = await self._atomic_update(operation, w, idempotency_key, timeout, consistency)
         return total
 
     async def append(

@@ -2,32 +2,21 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from typing import Any, TypeVar
 
 from kvstore.api.sessions import SessionVersions
-from kvstore.backends.arguments import (
-    optional,
-    to_idempotency_key,
-    to_replica_count,
-    to_seconds,
-    to_text,
-)
-from kvstore.backends.store import CallOptions, Store
+from kvstore.backends.arguments import optional, to_idempotency_key, to_replica_count, to_seconds, to_text
+from kvstore.backends.store import CallOptions, StoreOpener
 from kvstore.errors import Exists, VersionMismatch
-from kvstore.values import (
-    Consistency,
-    Count,
-    Duration,
-    Get,
-    TxnStep,
-)
+from kvstore.values import Consistency, Count, Duration, Get, TxnStep
 
 Result = TypeVar("Result")
 
 
-class ClientBase(ABC):
+class ClientBase:
     """Holds the defaults of a client or session, and combines them with the arguments of each call."""
+
+    _open_store: StoreOpener
 
     def __init__(self, consistency: Consistency | None, session: SessionVersions | None = None) -> None:
         self._consistency: Any = optional(to_text, "consistency", consistency)
@@ -54,10 +43,6 @@ class ClientBase(ABC):
             optional(to_idempotency_key, "idempotency_key", idempotency_key),
             session=self._session,
         )
-
-    @abstractmethod
-    async def _open_store(self) -> Store:
-        """Return the backend, and open it first if necessary."""
 
 
 def exists_as_version_mismatch(operation: TxnStep, result: Result) -> Result | VersionMismatch:

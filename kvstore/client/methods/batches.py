@@ -9,11 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Any, Unpack, overload
 
 from kvstore.api import validation
-from kvstore.backends.arguments import (
-    normalize_batch_operation,
-    to_bytes,
-    to_text,
-)
+from kvstore.backends.arguments import normalize_batch_operation, to_bytes, to_text
 from kvstore.backends.store import BatchResults
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import BatchOptions

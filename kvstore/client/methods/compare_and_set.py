@@ -24,10 +24,13 @@ async def compare_and_write(store: Store, write: Put | Delete, expected: bytes, 
 
 async def write_if_value_equals(store: Store, write: Put | Delete, expected: bytes, options: CallOptions) -> Written:
     """Read and compare the value, then write if the version is unchanged. Raise VersionMismatch on a mismatch."""
-    now_s = monotonic
-    deadline_s = now_s() + (store.timeout_s if options.timeout_s is None else options.timeout_s)
+    deadline_s = monotonic() + (store.timeout_s if options.timeout_s is None else options.timeout_s)
+
+    def with_time_left() -> CallOptions:
+        return replace(options, timeout_s=max(deadline_s - monotonic(), MIN_TIMEOUT_S))
+
     while True:
-        found = await store.read(Get(write.key), replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S)))
+        found = await store.read(Get(write.key), with_time_left())
         if found is None:
             raise VersionMismatch("Value mismatch: the key does not exist. Nothing was written.")
         if found.value != expected:
@@ -36,12 +39,9 @@ async def write_if_value_equals(store: Store, write: Put | Delete, expected: byt
                 "Nothing was written.",
                 version=found.version,
             )
-        conditional_write = replace(write, if_match=found.version)
         try:
-            return await store.write(
-                conditional_write, replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S))
-            )
+            return await store.write(replace(write, if_match=found.version), with_time_left())
         except VersionMismatch:
             # Another client wrote the key after the read, but possibly with the same value, so compare again.
-            if now_s() >= deadline_s:
+            if monotonic() >= deadline_s:
                 raise

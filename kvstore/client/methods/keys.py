@@ -21,7 +21,7 @@ from kvstore.client.methods.atomic_operations import AsyncAtomicOperations
 from kvstore.client.methods.base import exists_as_version_mismatch
 from kvstore.client.methods.compare_and_set import compare_and_write, write_if_value_equals
 from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
-from kvstore.errors import Exists, VersionMismatch
+from kvstore.errors import Exists
 from kvstore.values import (
     ANY_JSON,
     Consistency,
@@ -336,11 +336,10 @@ class AsyncKeys(AsyncAtomicOperations):
         if value is None and (ttl is not None or content_type is not None):
             raise ValueError("ttl and content_type cannot be used when value is None, which deletes the key.")
         if_match = expected if expected is None or isinstance(expected, Versioned) else UNSET
-        write: Put | Delete = normalize_operation(
-            Delete(key, if_match, fence)
-            if value is None
-            else Put(key, value, if_match, False, fence, ttl, content_type)
-        )
+        write: Put | Delete = Delete(key, if_match, fence)
+        if value is not None:
+            write = Put(key, value, if_match, False, fence, ttl, content_type)
+        write = normalize_operation(write)
         options = self._call_options("strong", timeout, idempotency_key)
         expected_bytes = None if expected is None or isinstance(expected, Versioned) else to_bytes(expected)
         store = await self._open_store()
@@ -400,20 +399,11 @@ class AsyncKeys(AsyncAtomicOperations):
             found = await self.get(key, consistency="strong")
             if (value := function(found)) is None:
                 return None
-            try:
-                with without_idempotency_key():
-                    return await self.put(
-                        key,
-                        value,
-                        if_match=found,
-                        fence=fence,
-                        ttl=ttl,
-                        keep_ttl=keep_ttl,
-                        content_type=found.content_type if keep_content_type and found is not None else content_type,
-                        consistency="strong",
-                    )
-            except VersionMismatch as error:
-                attempts.record_conflict(error)
+            media_type = found.content_type if keep_content_type and found is not None else content_type
+            with attempts.write():
+                return await self.put(
+                    key, value, if_match=found, fence=fence, ttl=ttl, keep_ttl=keep_ttl, content_type=media_type
+                )
 
     async def _write(
         self,

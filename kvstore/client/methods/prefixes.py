@@ -10,23 +10,12 @@ from contextlib import aclosing
 from typing import Literal, Unpack, overload
 
 from kvstore.backends import prefixes, snapshots
-from kvstore.backends.arguments import (
-    to_limit,
-    to_list_options,
-    to_prefix,
-    to_text,
-)
+from kvstore.backends.arguments import to_limit, to_list_options, to_prefix, to_text
 from kvstore.client.methods.base import ClientBase
 from kvstore.client.methods.listing import KeyPager
 from kvstore.client.methods.overloads import ListingOptions
 from kvstore.errors import BadRequest
-from kvstore.values import (
-    Consistency,
-    Count,
-    Duration,
-    Entry,
-    EntryWithValue,
-)
+from kvstore.values import Consistency, Count, Duration, Entry, EntryWithValue
 
 
 class AsyncPrefixes(ClientBase):

@@ -17,17 +17,23 @@ UPDATE_TIMEOUT_S = 30.0
 
 
 class UpdateAttempts:
-    """Counts the failed attempts of one update() call, and enforces its timeout."""
+    """Counts the attempts of one update() call, and enforces its timeout."""
 
     def __init__(self, timeout: Duration) -> None:
         self._timeout_s = to_seconds("timeout", timeout)
         self._end_s = monotonic() + self._timeout_s
         self._count = 0
 
-    def record_conflict(self, error: VersionMismatch) -> None:
-        """Record that another client wrote the key first. Raise VersionMismatch if the update's timeout has expired."""
+    @contextmanager
+    def write(self) -> Iterator[None]:
+        """Enclose one conditional write, and suppress its VersionMismatch until the update's timeout has expired."""
         self._count += 1
-        if monotonic() >= self._end_s:
+        try:
+            with without_idempotency_key():
+                yield
+        except VersionMismatch as error:
+            if monotonic() < self._end_s:
+                return
             tried = "once" if self._count == 1 else f"{self._count} times"
             detail = (
                 f"Update timed out: it was tried {tried} in {self._timeout_s:g} s, and another client always wrote "

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic
 
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, closed_during_call
 from kvstore.backends.scheduling.native_loop import NativeEventLoop
@@ -25,11 +25,9 @@ from kvstore.backends.scheduling.shutdown import ShutdownGuard, call_after_exit_
 from kvstore.backends.scheduling.tasks import running_loop
 from kvstore.backends.scheduling.threads import Event, may_wait_for_threads, start_thread
 from kvstore.backends.store import TIMEOUT_S
+from kvstore.client.client_loop import Result, Work
 from kvstore.errors import KvstoreError
 from kvstore.storage.unpatched import NativeRLock, is_patched, monotonic
-
-Result = TypeVar("Result")
-Work = Callable[[], Coroutine[Any, Any, Result]]
 
 EXIT_TIMEOUT_S = 1.0
 """How long a program that exits without close() waits for its connections to close cleanly."""

@@ -8,6 +8,7 @@ counterpart. Locks, elections, registrations and watches also work between calls
 from __future__ import annotations
 
 import builtins
+import inspect
 import os
 import weakref
 from abc import ABC, abstractmethod
@@ -22,16 +23,18 @@ from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.scheduling.blocking_call import BlockingRunner
 from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store
 from kvstore.client.async_client import AsyncClient
+from kvstore.client.client_loop import Result, Work
 from kvstore.client.locks.sync_locks import Election, Lock
 from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_by_key
+from kvstore.client.methods.history import ReadPage
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
-from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
+from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction
 from kvstore.client.registration import Registration
 from kvstore.client.session import AsyncSession
 from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.client.watches.watch import Watch
-from kvstore.errors import KvstoreError, VersionMismatch
+from kvstore.errors import KvstoreError
 from kvstore.storage.unpatched import is_patched
 from kvstore.values import (
     Append,
@@ -59,7 +62,6 @@ from kvstore.values import (
 )
 
 Params = ParamSpec("Params")
-Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
@@ -69,6 +71,19 @@ def _documented_by(async_method: Callable[..., Any]) -> Callable[[Method], Metho
     def decorate(method: Method) -> Method:
         method.__doc__ = async_method.__doc__
         return method
+
+    return decorate
+
+
+def _forwards_to(
+    async_method: Callable[Concatenate[Any, Params], object],
+) -> Callable[[Callable[..., Result]], Callable[Concatenate[Client, Params], Result]]:
+    """Like _documented_by(), for a method that passes its arguments on. It also gets its counterpart's parameters."""
+
+    def decorate(method: Any) -> Any:
+        result_type = method.__annotations__["return"]
+        method.__signature__ = inspect.signature(async_method).replace(return_annotation=result_type)
+        return _documented_by(async_method)(method)
 
     return decorate
 
@@ -98,7 +113,7 @@ def _direct_first(
             if is_patched():  # A direct read never lets other greenlets run.
                 return get(client, *args, **kwargs)
             given: dict[str, Any] = kwargs
-            options = client._default_options
+            options = client._async._default_options
             if given:
                 options = client._async._call_options(given.get("consistency"), given.get("timeout"))
             is_supported = not given or given.keys() <= direct_arguments
@@ -171,23 +186,14 @@ class SyncKeys(ABC):
             found = self.get(key, consistency="strong")
             if (value := function(found)) is None:
                 return None
-            try:
-                with without_idempotency_key():
-                    return self.put(
-                        key,
-                        value,
-                        if_match=found,
-                        fence=fence,
-                        ttl=ttl,
-                        keep_ttl=keep_ttl,
-                        content_type=found.content_type if keep_content_type and found is not None else content_type,
-                        consistency="strong",
-                    )
-            except VersionMismatch as error:
-                attempts.record_conflict(error)
+            media_type = found.content_type if keep_content_type and found is not None else content_type
+            with attempts.write():
+                return self.put(
+                    key, value, if_match=found, fence=fence, ttl=ttl, keep_ttl=keep_ttl, content_type=media_type
+                )
 
     @abstractmethod
-    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    def _run(self, work: Work[Result]) -> Result:
         """Run the coroutine of one call, and return its result."""
 
 
@@ -211,7 +217,7 @@ class Session(SyncKeys):
         """
         return self._async.header
 
-    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    def _run(self, work: Work[Result]) -> Result:
         return self._client._run(work)
 
 
@@ -239,8 +245,6 @@ class Client(SyncKeys):
         self._background = BackgroundLoop(partial(_close_on_loop, self._async, self._blocking_store), store.timeout_s)
         self._is_async = False
         self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
-        self._default_options = self._async._call_options(None, None)
-        """The options of a call that overrides none of the client's defaults."""
         self._finalizer = weakref.finalize(
             self, _close_dropped_client, self._background, self._runner, self._blocking_store
         )
@@ -309,34 +313,15 @@ class Client(SyncKeys):
     else:
         batch = _blocking(AsyncClient.batch)
 
-    @_documented_by(AsyncClient.get_many)
-    def get_many(
-        self,
-        keys: Iterable[str],
-        *,
-        consistency: Consistency | None = None,
-        r: Count | None = None,
-        timeout: Duration | None = None,
-    ) -> dict[str, Value]:
-        """Read any number of keys. See AsyncClient.get_many()."""
+    @_forwards_to(AsyncClient.get_many)
+    def get_many(self, keys: Iterable[str], **options: Any) -> dict[str, Value]:
         wanted = distinct_keys(keys)  # A generator must run on the caller's thread, because it may use this client.
-        return self._run(partial(self._async.get_many, wanted, consistency=consistency, r=r, timeout=timeout))
+        return self._run(partial(self._async.get_many, wanted, **options))
 
-    @_documented_by(AsyncClient.put_many)
-    def put_many(
-        self,
-        values: KeysAndValues,
-        *,
-        ttl: Duration | None = None,
-        content_type: str | None = None,
-        consistency: Consistency | None = None,
-        w: Count | None = None,
-        timeout: Duration | None = None,
-    ) -> None:
-        """Write any number of keys. See AsyncClient.put_many()."""
+    @_forwards_to(AsyncClient.put_many)
+    def put_many(self, values: KeysAndValues, **options: Any) -> None:
         by_key = values_by_key(values)  # A generator must run on the caller's thread, because it may use this client.
-        put_many = partial(self._async.put_many, ttl=ttl, content_type=content_type, consistency=consistency, w=w)
-        self._run(partial(put_many, by_key, timeout=timeout))
+        self._run(partial(self._async.put_many, by_key, **options))
 
     @overload
     def list(
@@ -383,33 +368,17 @@ class Client(SyncKeys):
 
     @overload
     def watch(
-        self, prefix: str = "", *, values: Literal[True], **options: Unpack[WatchOptions]
+        self, /, prefix: str = "", *, values: Literal[True], **options: Unpack[WatchOptions]
     ) -> Watch[PutEvent | RemovalEvent, PutEvent]: ...
     @overload
-    def watch(self, prefix: str = "", *, values: bool = False, **options: Unpack[WatchOptions]) -> Watch: ...
-    @_documented_by(AsyncClient.watch)
-    def watch(
-        self,
-        prefix: str = "",
-        *,
-        key: str | None = None,
-        values: bool = False,
-        initial: bool = False,
-        snapshot: bool = False,
-        after: str | None = None,
-        max_outage: Duration | None = None,
-    ) -> Watch:
-        """Start watching the keys that start with a prefix. See AsyncClient.watch()."""
-        watch = self._async.watch(
-            prefix, key=key, values=values, initial=initial, snapshot=snapshot, after=after, max_outage=max_outage
-        )
-        return Watch(self._run_in_background, watch)
+    def watch(self, /, prefix: str = "", *, values: bool = False, **options: Unpack[WatchOptions]) -> Watch: ...
+    @_forwards_to(cast(Any, AsyncClient.watch))  # Type checkers use the overloads above.
+    def watch(self, prefix: str = "", **options: Any) -> Watch:
+        return Watch(self._run_in_background, self._async.watch(prefix, **options))
 
-    @_documented_by(AsyncClient.register)
-    def register(self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None) -> Registration:
-        """Create a key that lives as long as this process. See AsyncClient.register()."""
-        registration = self._async.register(key, value, ttl=ttl, content_type=content_type)
-        return Registration(self._run_in_background, registration)
+    @_forwards_to(AsyncClient.register)
+    def register(self, key: str, value: Data, **options: Any) -> Registration:
+        return Registration(self._run_in_background, self._async.register(key, value, **options))
 
     # -- history and policies --------------------------------------------------------------------------------------
 
@@ -439,34 +408,22 @@ class Client(SyncKeys):
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 
-    @_documented_by(AsyncClient.lock)
-    def lock(
-        self,
-        name: str,
-        *,
-        ttl: Duration = 10.0,
-        wait: Duration | None = None,
-        owner: str | None = None,
-        permits: int = 1,
-    ) -> Lock:
-        """Create an object for a distributed lock. See AsyncClient.lock()."""
-        return Lock(self._run_in_background, self._async.lock(name, ttl=ttl, wait=wait, owner=owner, permits=permits))
+    @_forwards_to(AsyncClient.lock)
+    def lock(self, name: str, **options: Any) -> Lock:
+        return Lock(self._run_in_background, self._async.lock(name, **options))
 
     locks = _blocking(AsyncClient.locks)
     lock_info = _blocking(AsyncClient.lock_info)
     vote = _blocking(AsyncClient.vote)
     vote_result = _blocking(AsyncClient.vote_result)
 
-    @_documented_by(AsyncClient.election)
-    def election(
-        self, name: str, *, candidate: str | None = None, ttl: Duration = 10.0, wait: Duration | None = None
-    ) -> Election:
-        """Create an object for a leader election. See AsyncClient.election()."""
-        return Election(self._run_in_background, self._async.election(name, candidate=candidate, ttl=ttl, wait=wait))
+    @_forwards_to(AsyncClient.election)
+    def election(self, name: str, **options: Any) -> Election:
+        return Election(self._run_in_background, self._async.election(name, **options))
 
     # ---------------------------------------------------------------------------------------------------------------
 
-    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    def _run(self, work: Work[Result]) -> Result:
         store = self._blocking_store
         if self._runner.is_closed:
             raise RuntimeError("The client is closed.")
@@ -476,10 +433,8 @@ class Client(SyncKeys):
             self._run_in_background(self._async._open_store)
         return self._runner.run(work())
 
-    def _iterate(
-        self, read_page: Callable[[str | None], Coroutine[Any, Any, tuple[Sequence[Result], str | None]]]
-    ) -> Iterator[Result]:
-        """Yield the items of all pages. `read_page` takes the cursor that the previous page returned."""
+    def _iterate(self, read_page: ReadPage[Result]) -> Iterator[Result]:
+        """Yield the items of all pages."""
         cursor = None
         while True:
             items, cursor = self._run(partial(read_page, cursor))
@@ -487,9 +442,7 @@ class Client(SyncKeys):
             if cursor is None:
                 return
 
-    def _run_in_background(
-        self, work: Callable[[], Coroutine[Any, Any, Any]], close_soon: Callable[[], None] | None = None
-    ) -> Any:
+    def _run_in_background(self, work: Work[Any], close_soon: Callable[[], None] | None = None) -> Any:
         if close_soon is not None:
             return self._background.finish(work, close_soon)
         if self._is_async:

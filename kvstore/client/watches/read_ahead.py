@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 from kvstore.backends.events import EventBatch
-from kvstore.backends.scheduling.tasks import start_background_task
+from kvstore.backends.scheduling.tasks import ignore_error, start_background_task
 
 
 class ReadAhead:
@@ -22,7 +22,8 @@ class ReadAhead:
         self.batch: asyncio.Future[EventBatch] = self._loop.create_future()
         """The next batch. The future is cancelled if the task ends before that batch arrives."""
         self.task = start_background_task(self._read(batches), "kvstore watch")
-        self.task.add_done_callback(self._end)
+        self.task.add_done_callback(lambda _: self.batch.cancel())
+        self.task.add_done_callback(ignore_error)
 
     @property
     def has_ended(self) -> bool:
@@ -49,8 +50,3 @@ class ReadAhead:
         except asyncio.CancelledError:  # Not `finally`, because a task that is garbage collected must not wait.
             await batches.aclose()
             raise
-
-    def _end(self, task: asyncio.Task[None]) -> None:
-        self.batch.cancel()
-        if not task.cancelled():
-            task.exception()  # Keeps asyncio from logging an error that nobody has asked for.

@@ -14,9 +14,7 @@ from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.events import Event
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, wait_until_ended
-from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
-from kvstore.client.watches.outage import Outage
 from kvstore.client.watches.read_ahead import ReadAhead
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import OutcomeUnknown
@@ -40,22 +38,10 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
     code is not waiting for an event.
     """
 
-    def __init__(
-        self,
-        opened: StoreOpener,
-        prefix: str,
-        *,
-        values: bool,
-        initial: bool,
-        after: str | None,
-        max_outage: float | None = None,
-        is_one_key: bool = False,
-        snapshot: bool = False,
-        client_loop: ClientLoop,
-    ) -> None:
-        """Create a watch that has not started yet. `opened` is a function that returns the client's open backend."""
-        self._outage = Outage(prefix, max_outage)
-        self._batches = WatchedKeys(opened, prefix, values, self._outage, is_one_key, snapshot).batches(after, initial)
+    def __init__(self, keys: WatchedKeys, *, initial: bool, after: str | None, client_loop: ClientLoop) -> None:
+        """Create a watch that has not started yet."""
+        self._outage = keys.outage
+        self._batches = keys.batches(after, initial)
         self._client_loop = client_loop
         self._reader: ReadAhead | None = None
         self._pid = os.getpid()
@@ -262,8 +248,7 @@ class Watch(Generic[Change_co, Existing_co]):
             RuntimeError: The watch was created without `initial=True`, or was closed too early.
             KvstoreError: The watch failed, as for `next()`.
         """
-        events: Sequence[Existing_co] = self._run(self._watch.initial_events)
-        return events
+        return self._run(self._watch.initial_events)
 
     def next(self, timeout: Duration | None = None) -> Change_co | None:
         """Wait for the next event, and return it.

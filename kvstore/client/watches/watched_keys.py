@@ -48,14 +48,14 @@ class WatchedKeys:
     """Tracks the version of each key under a prefix, and turns a backend's event stream into ordered, unique events."""
 
     def __init__(
-        self, open_store: StoreOpener, prefix: str, values: bool, outage: Outage, is_one_key: bool, snapshot: bool
+        self, open_store: StoreOpener, prefix: str, outage: Outage, *, values: bool, is_one_key: bool, snapshot: bool
     ) -> None:
         """With `is_one_key`, `prefix` is the only key to watch, and the longer keys in the stream are dropped."""
         self._is_one_key = is_one_key
         self._open_store = open_store
         self._prefix = prefix
         self._values = values
-        self._outage = outage
+        self.outage = outage
         self._present: dict[str, str] = {}
         """The latest known version of each key that exists."""
         self._deleted: OrderedDict[str, str] = OrderedDict()
@@ -79,10 +79,9 @@ class WatchedKeys:
         try:
             batch = await anext(changes)
             if not initial:
+                versions = self._unreported if after else self._present
                 async for entries in self._pages(store, with_values=False, retry=False):
-                    (self._unreported if after else self._present).update(
-                        (entry.key, entry.version) for entry in entries
-                    )
+                    versions.update((entry.key, entry.version) for entry in entries)
             yield EventBatch(())
             while True:
                 events = [] if initial else await self._filter_new(store, batch.events)
@@ -100,7 +99,7 @@ class WatchedKeys:
                 batch = await self._next_batch(changes)
                 initial = False
         finally:
-            self._outage.cancel_warning()
+            self.outage.cancel_warning()
             await changes.aclose()
 
     async def _initial_state(self, store: Store) -> AsyncIterator[EventBatch]:
@@ -119,9 +118,9 @@ class WatchedKeys:
 
     async def _next_batch(self, changes: AsyncIterator[EventBatch]) -> EventBatch:
         """Wait for the backend's next batch of events. Raise Unavailable if an outage exceeds its limit."""
-        while (batch := await self._outage.within_limit(anext(changes))).error is not None:
-            self._outage.failed(batch.error)
-        self._outage.succeeded()
+        while (batch := await self.outage.within_limit(anext(changes))).error is not None:
+            self.outage.failed(batch.error)
+        self.outage.succeeded()
         return batch
 
     async def _filter_new(self, store: Store, events: Iterable[Event]) -> list[Event]:
@@ -231,13 +230,13 @@ class WatchedKeys:
             try:
                 return (await read(),)
             except (Unavailable, NoNodeReachable, ReadFailed) as error:
-                self._outage.failed(error)
+                self.outage.failed(error)
                 await timers.sleep(RETRY_S)
                 return None
 
-        while (result := await self._outage.within_limit(attempt())) is None:
+        while (result := await self.outage.within_limit(attempt())) is None:
             pass
-        self._outage.succeeded()
+        self.outage.succeeded()
         return result[0]
 
 
