@@ -26,7 +26,7 @@ INTRODUCTION = """\
 
 <!-- Generated from the docstrings by docs/generate_python_reference.py. Edit those, and run `make reference`. -->
 
-This page describes the API that `import kvstore` offers. `help()` shows the same text.
+This page describes the API that `import kvstore` offers, and so does `help()`.
 
 A class such as `Client` has an asynchronous counterpart such as `AsyncClient`, and the two are described together. \
 A method marked *(awaitable)* must be awaited on the asynchronous class. Use `async with` and `async for` there too.
@@ -208,8 +208,8 @@ def _public_members(cls: type) -> dict[str, Member]:
 def _render_differences(sync_class: griffe.Class, async_class: griffe.Class) -> Iterator[str]:
     """Yield the sentences of an asynchronous class's docstring that its synchronous counterpart does not have."""
     known = _sentences(sync_class)
-    if different := [sentence for sentence in _sentences(async_class) if sentence.replace("Async", "") not in known]:
-        yield f"**`{async_class.name}`:** {' '.join(different)}"
+    different = [sentence for sentence in _sentences(async_class) if sentence.replace("Async", "") not in known]
+    yield f"**`{async_class.name}`:** {' '.join(different) or 'The asynchronous counterpart.'}"
 
 
 def _sentences(source: griffe.Object) -> list[str]:
