@@ -107,7 +107,7 @@ class RecordedWait(msgspec.Struct, eq=False, gc=False):
 
 
 class WaitRecorder:
-    """Records when a node waits for a peer or for the disk, and keeps a bounded history of that for request tracing."""
+    """Records when a node waits for a peer or for the disk, and keeps the most recent waits for request tracing."""
 
     def __init__(self) -> None:
         self._open: set[RecordedWait] = set()
@@ -131,7 +131,7 @@ class WaitRecorder:
         return wait
 
     def end(self, wait: RecordedWait, now_s: float, replied_s: float | None = None) -> None:
-        """Record that a wait for a peer or the disk has ended, and move it into the history that tracing reads."""
+        """Record that a wait for a peer or the disk has ended, and keep it among the recent waits."""
         wait.end_s = now_s
         wait.replied_s = replied_s
         self._open.discard(wait)

@@ -96,7 +96,7 @@ RESET_INVALID_SHARD = f"UPDATE records SET shard = 0 WHERE rowid = ? AND NOT coa
 
 
 def has_column(connection: sqlite3.Connection, name: str) -> bool:
-    """Return True if the records table has this column. Older releases do not add `history` or `shard`."""
+    """Return True if the records table has this column. Those of older releases lack the last two columns."""
     return any(column[1] == name for column in connection.execute("PRAGMA table_info(records)"))
 
 

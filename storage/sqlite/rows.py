@@ -39,8 +39,8 @@ _CHECKSUM_IN_DISPLACED = 8
 SIZE = 10
 """The index of the value's length (None for a tombstone) in a fetched row. The value follows if it was selected."""
 _VALUE = SIZE + 1
-_HISTORY = SIZE + 2
-"""The index of the `history` column in a fetched row. Every query that selects the value also selects this column."""
+_EXTRA_FIELDS = SIZE + 2
+"""The index of the extra fields in a fetched row. Every query that selects a record's value also selects them."""
 UPSERT_PARAMETERS = 13
 """The number of parameters that upsert_parameters() returns for each row."""
 
@@ -55,11 +55,11 @@ _HINT_COLUMN_COUNT = 4
 """The number of columns before the record itself in the row of a hint (a write kept for an unreachable replica)."""
 
 
-class _History(msgspec.Struct, array_like=True, gc=False):
-    """The contents of the `history` column: the record fields that older releases do not know about."""
+class _ExtraFields(msgspec.Struct, array_like=True, gc=False):
+    """The record fields that older releases do not know. They share one column, whose stored name is `history`."""
 
     ballot: int
-    """The ballot of the record for which the `history` column was written.
+    """The ballot of the record for which the column was written.
 
     An older release replaces a record without updating that column. If the ballots differ, the column is therefore
     stale.
@@ -68,8 +68,8 @@ class _History(msgspec.Struct, array_like=True, gc=False):
     requests: RequestLog | None = None
 
 
-_pack_history = msgspec.msgpack.Encoder().encode
-_unpack_history = msgspec.msgpack.Decoder(_History).decode
+_pack_extra_fields = msgspec.msgpack.Encoder().encode
+_unpack_extra_fields = msgspec.msgpack.Decoder(_ExtraFields).decode
 
 
 def decode_text(content: bytes) -> str:
@@ -100,8 +100,8 @@ def record_row(key: bytes, state: ReplicaState) -> SqlRow:
 def upsert_parameters(states: Iterable[tuple[bytes, ReplicaState]]) -> list[object]:
     """Return the parameters of schema.upsert_records for all these states, as one flat list.
 
-    Each row has the columns of record_row(), then the history, then the key hash. Every written row passes through this
-    loop, so it computes the checksums of an ordinary record inline. The sqlite3 module binds an int or a bytearray
+    Each row has the columns of record_row(), then the extra fields, then the key hash. Every written row passes through
+    this loop, so it computes the checksums of an ordinary record inline. The sqlite3 module binds an int or a bytearray
     several times faster than None, a bool or bytes, so the loop uses those types where that costs nothing.
     """
     parameters: list[object] = []
@@ -110,7 +110,7 @@ def upsert_parameters(states: Iterable[tuple[bytes, ReplicaState]]) -> list[obje
     for key, state in states:
         record = state.record
         if record is None or record.fences:
-            parameters += (*record_row(key, state), history_column(key, record), hash_of(key))
+            parameters += (*record_row(key, state), _extra_fields_column(key, record), hash_of(key))
             continue
         promised = state.promised
         ballot = record.ballot
@@ -126,23 +126,19 @@ def upsert_parameters(states: Iterable[tuple[bytes, ReplicaState]]) -> list[obje
         numbers = pack_header_numbers(
             promised, ballot, version, weak, expires_at_ms, len(key), len(encoded_type), ABSENT, size, checksum_of_value
         )
-        history = 0 if record.lineage is None and record.requests is None else history_column(key, record)
+        extra = 0 if record.lineage is None and record.requests is None else _extra_fields_column(key, record)
         parameters += (
             key, promised, ballot, version, weak, encoded_type, expires_at_ms, 0, checksum_of_value,
-            crc32(numbers + key + encoded_type), value, history, hash_of(key),
+            crc32(numbers + key + encoded_type), value, extra, hash_of(key),
         )  # fmt: skip
     return parameters
 
 
-def history_column(key: bytes, record: Record | None) -> bytes | None:
-    """Encode the `history` column, which holds the record fields that older releases do not know, with its own
-    checksum.
-
-    Return None if the record has no such fields.
-    """
+def _extra_fields_column(key: bytes, record: Record | None) -> bytes | None:
+    """Encode a record's extra fields with their own checksum. Return None if the record has none."""
     if record is None or (record.lineage is None and record.requests is None):
         return None
-    return append_checksum(key, _pack_history(_History(record.ballot, record.lineage, record.requests)))
+    return append_checksum(key, _pack_extra_fields(_ExtraFields(record.ballot, record.lineage, record.requests)))
 
 
 def displaced_row(key: bytes, record: Record) -> SqlRow:
@@ -158,13 +154,8 @@ def hint_row(number: int, hint: Hint) -> SqlRow:
     """Return the column values that store a hint (a write kept for an unreachable replica)."""
     record = displaced_row(hint.key, hint.record)
     targets = _pack_targets(hint.targets)
-    return (
-        number,
-        targets,
-        hint.is_only_copy,
-        hint_checksum(number, targets, hint.is_only_copy, record[_CHECKSUM_IN_DISPLACED]),
-        *record,
-    )
+    checksum = hint_checksum(number, targets, hint.is_only_copy, record[_CHECKSUM_IN_DISPLACED])
+    return (number, targets, hint.is_only_copy, checksum, *record)
 
 
 def hint_of(row: SqlRow) -> Hint | CorruptState:
@@ -185,50 +176,25 @@ def hint_of(row: SqlRow) -> Hint | CorruptState:
 
 def state_of(row: SqlRow) -> ReplicaState | CorruptState:
     """Decode a record row, with its value if that was selected. Return CorruptState if a checksum does not match."""
-    if len(row) > _HISTORY and (ordinary := _ordinary_state_of(row)) is not None:
-        return ordinary
     corruption = find_row_corruption(row)
     if corruption is not None:
         return CorruptState(f"the record of key {format_key(row[0])} {corruption}")
-    _, promised, ballot, version, weak, content_type, expires_at_ms, fences, _, _, _, *rest = row
-    if ballot == 0:
+    key, promised, ballot, version, weak, content_type, expires_at_ms, fences = row[:8]
+    if ballot == NONE:
         return ReplicaState(promised)
     record = Record(
         ballot,
         version,
         bool(weak),
-        rest[0] if rest else None,
+        row[_VALUE] if len(row) > _VALUE else None,
         content_type.decode("utf-8", _ANY_TEXT),
         expires_at_ms,
         None if fences is None else unpack_fences(fences),
     )
-    if len(row) > _HISTORY and row[_HISTORY] is not None:
-        history = _unpack_history(strip_checksum(row[0], row[_HISTORY]) or b"")
-        if history.ballot == ballot:
-            record = msgspec.structs.replace(record, lineage=history.lineage, requests=history.requests)
-    return ReplicaState(promised, record)
-
-
-def _ordinary_state_of(row: SqlRow) -> ReplicaState | None:
-    """Decode an intact record without fencing tokens or history, in half the time of the general code in state_of().
-
-    Return None for any other row.
-    """
-    key, promised, ballot, version, weak, content_type, expiry_ms, fences, of_value, checksum, _, value, history = row
-    if fences is not None or history is not None or not ballot:
-        return None
-    try:
-        size, computed = (ABSENT, 0) if value is None else (len(value), crc32(value))
-        numbers = pack_header_numbers(
-            promised, ballot, version, weak, expiry_ms, len(key), len(content_type), ABSENT, size, of_value
-        )
-        if computed != of_value or crc32(numbers + key + content_type) != checksum:
-            return None
-    except (struct.error, TypeError):
-        return None
-    if row[SIZE] != (None if value is None else size):
-        return None
-    record = Record(ballot, version, weak != 0, value, content_type.decode("utf-8", _ANY_TEXT), expiry_ms)
+    if len(row) > _EXTRA_FIELDS and row[_EXTRA_FIELDS] is not None:
+        extra = _unpack_extra_fields(strip_checksum(key, row[_EXTRA_FIELDS]) or b"")
+        if extra.ballot == ballot:
+            record = msgspec.structs.replace(record, lineage=extra.lineage, requests=extra.requests)
     return ReplicaState(promised, record)
 
 
@@ -237,28 +203,23 @@ def summarize_row(row: SqlRow) -> RowSummary:
 
     A numeric column that is corrupt and no longer holds an integer is reported as 0.
     """
-    key, promised, ballot, version, is_null, expires_at_ms, fences, history = row
-    has_integers = type(promised) is type(ballot) is type(version) is type(expires_at_ms) is int
-    if has_integers and fences is None and history is None:
-        return RowSummary(key, promised, ballot, version, bool(is_null) and ballot != NONE, expires_at_ms)
-    numbers = [number if isinstance(number, int) else 0 for number in (promised, ballot, version, expires_at_ms)]
-    digest_of_fences = packed_fences_digest(fences) if isinstance(fences, bytes) else 0
-    is_tombstone = bool(is_null) and numbers[1] != NONE
+    key, promised, ballot, version, is_null, expires_at_ms, fences, extra = row
+    if not type(promised) is type(ballot) is type(version) is type(expires_at_ms) is int:
+        numbers = (promised, ballot, version, expires_at_ms)
+        promised, ballot, version, expires_at_ms = (number if type(number) is int else 0 for number in numbers)
+    is_tombstone = bool(is_null) and ballot != NONE
+    digest_of_fences = packed_fences_digest(fences) if type(fences) is bytes else 0
     digest_of_requests = 0
-    if isinstance(history, bytes) and isinstance(key, bytes) and (content := strip_checksum(key, history)) is not None:
-        decoded = _unpack_history(content)
+    if type(extra) is bytes and type(key) is bytes and (content := strip_checksum(key, extra)) is not None:
+        decoded = _unpack_extra_fields(content)
         digest_of_requests = request_log_digest(decoded.requests) if decoded.ballot == ballot else 0
-    return RowSummary(
-        key, numbers[0], numbers[1], numbers[2], is_tombstone, numbers[3], digest_of_fences, digest_of_requests
-    )
+    return RowSummary(key, promised, ballot, version, is_tombstone, expires_at_ms, digest_of_fences, digest_of_requests)
 
 
 def find_row_corruption(row: SqlRow) -> str | None:
     """Verify a record row. Return None if it is intact, or else a phrase such as "is corrupt: ..." for a message."""
-    covered: list[Any] = [*row[:9], row[SIZE]]
-    checksum_of_value = row[8]
-    checksum = row[9]
-    size = row[SIZE]
+    checksum_of_value, checksum, size = row[8 : SIZE + 1]
+    covered: SqlRow = (*row[:CHECKSUM], size)
     try:
         if header_checksum(*covered) != checksum:
             return "is corrupt: its header (ballots, content type, expiry, fencing tokens) does not match its checksum"
@@ -266,8 +227,9 @@ def find_row_corruption(row: SqlRow) -> str | None:
             value = row[_VALUE]
             if value_checksum(value) != checksum_of_value or (None if value is None else len(value)) != size:
                 return "is corrupt: its value does not match its checksum"
-        if len(row) > _HISTORY and row[_HISTORY] is not None and strip_checksum(row[0], row[_HISTORY]) is None:
-            return "is corrupt: its history column does not match its checksum"
+        extra = row[_EXTRA_FIELDS] if len(row) > _EXTRA_FIELDS else None
+        if extra is not None and strip_checksum(row[0], extra) is None:
+            return "is corrupt: its history column does not match its checksum"  # The message gives the stored name.
     except (struct.error, TypeError):
         return "is corrupt: a column has the wrong type"
     return None

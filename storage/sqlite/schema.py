@@ -9,7 +9,8 @@ The hash is derived from the key and no checksum covers it, so code that reads r
 update changes neither the hash nor the column `shard`. indexes.py defines that column and the indexes by hash.
 
 Some stored names differ from the terms in the code: `origin` is the version, `sole` marks an only-copy hint,
-`kept_aside` holds displaced writes, `facts` holds node metadata, and `folder` describes the data directory.
+`history` holds a record's lineage and request log, `kept_aside` holds displaced writes, `facts` holds node metadata,
+and `folder` describes the data directory.
 """
 
 from __future__ import annotations
@@ -135,14 +136,16 @@ TABLES = (
 )""",
 )
 
-HISTORY_COLUMN = "history BLOB"
-ADD_HISTORY_COLUMN = f"ALTER TABLE records ADD COLUMN {HISTORY_COLUMN}"
-"""The statement that adds the `history` column when a new or old database without it is opened.
+EXTRA_FIELDS = "history"
+"""The stored name of the column with a record's lineage and request log. It does not hold a key's old values."""
+EXTRA_FIELDS_COLUMN = f"{EXTRA_FIELDS} BLOB"
+ADD_EXTRA_FIELDS_COLUMN = f"ALTER TABLE records ADD COLUMN {EXTRA_FIELDS_COLUMN}"
+"""The statement that adds the column for the extra fields when a new or old database without it is opened.
 
 The schema version stays the same. Older releases name the columns that they use, so they ignore this one and a node can
-still be downgraded (see _History in rows.py).
+still be downgraded (see _ExtraFields in rows.py).
 """
-VALUE_AND_HISTORY = "value, history"
+VALUE_AND_EXTRA_FIELDS = f"value, {EXTRA_FIELDS}"
 
 
 class PragmaSetting(NamedTuple):
@@ -196,7 +199,7 @@ _COLUMNS = (
     "key", "promised", "ballot", "origin", "weak", "content_type", "expires_at_ms",
     "fences", "value_checksum", "checksum", "value",
 )  # fmt: skip
-_UPSERTED_COLUMNS = (*_COLUMNS, "history", "place")
+_UPSERTED_COLUMNS = (*_COLUMNS, EXTRA_FIELDS, "place")
 
 _HEADER_AFTER_PROMISE = (
     "ballot, origin, weak, content_type, expires_at_ms, fences, value_checksum, checksum, length(value)"
@@ -234,7 +237,7 @@ def upsert_records(rows: int, *, has_shard: bool = True) -> str:
     rows.upsert_parameters, in which 0 stands for NULL. An update changes neither the key hash nor the shard.
     """
     columns = list(_UPSERTED_COLUMNS)
-    values = ["nullif(?, 0)" if column in ("fences", "history") else "?" for column in columns]
+    values = ["nullif(?, 0)" if column in ("fences", EXTRA_FIELDS) else "?" for column in columns]
     if has_shard:
         columns.insert(0, "shard")
         values.insert(0, "?1")
@@ -268,7 +271,7 @@ def drop_records(keys: int) -> str:
 
 def select_records(keys: int) -> str:
     """Return SQL that selects the records of `keys` keys, with their values. A repeated key is returned once."""
-    return f"SELECT {_HEADER}, {VALUE_AND_HISTORY} FROM records WHERE key IN ({', '.join('?' * keys)})"
+    return f"SELECT {_HEADER}, {VALUE_AND_EXTRA_FIELDS} FROM records WHERE key IN ({', '.join('?' * keys)})"
 
 
 def select_headers(keys: int) -> str:
@@ -293,7 +296,7 @@ def scan_records(values: bool, bounded: bool) -> str:
     )
     # Usually all rows fit, and the plain sum shows that much faster than the window function.
     row_limit = f"CASE WHEN (SELECT total(size) FROM {sizes}) <= ?4 THEN ?3 ELSE ({rows_that_fit}) END"
-    return f"SELECT {_HEADER}, {VALUE_AND_HISTORY} {in_range} LIMIT {row_limit}"
+    return f"SELECT {_HEADER}, {VALUE_AND_EXTRA_FIELDS} {in_range} LIMIT {row_limit}"
 
 
 KEYS = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT ?"
@@ -312,8 +315,8 @@ The rows of all shards must be sorted together. The subquery finds the last hash
 SQLite leaves each shard at the first entry that is too high. Only the rows in the window are read from the table.
 """
 
-ROWS_BY_HASH = f"""SELECT place, key, promised, ballot, origin, typeof(value) = 'null', expires_at_ms, fences, history
-    {_IN_WINDOW} AND (place, key) > (?4, ?5) ORDER BY place, key LIMIT ?3"""
+ROWS_BY_HASH = f"""SELECT place, key, promised, ballot, origin, typeof(value) = 'null', expires_at_ms, fences,
+    {EXTRA_FIELDS} {_IN_WINDOW} AND (place, key) > (?4, ?5) ORDER BY place, key LIMIT ?3"""
 """Lists rows by key hash, without values. Parameters: start hash, end hash, limit, the hash and key to resume after.
 
 The start hash must not be below the hash to resume after.
@@ -403,13 +406,13 @@ _IS_IN_PURGE_INDEX = f"""(NOT {MAY_BE_PURGED} OR EXISTS (SELECT 1 FROM records A
     WHERE {HAS_SAME_PURGE_TIME}{MAY_BE_PURGED} AND found.place = looked_at.place AND found.rowid = looked_at.rowid))"""
 _SCRUB_SELECT = (
     f"SELECT rowid, {_ROW_IN_KEY_INDEX}, place, {_IS_IN_HASH_INDEX}, {_IS_IN_PURGE_INDEX}, "
-    f"{_HEADER}, {VALUE_AND_HISTORY}"
+    f"{_HEADER}, {VALUE_AND_EXTRA_FIELDS}"
 )
 _SCRUB_FROM = "FROM records AS looked_at NOT INDEXED WHERE rowid"
 
 SCRUB_RECORDS = f"{_SCRUB_SELECT} {_SCRUB_FROM} > ? ORDER BY rowid LIMIT ?"
 SCRUB_RECORD = f"{_SCRUB_SELECT} {_SCRUB_FROM} = ?"
-SCRUB_RECORD_WITHOUT_INDEXES = f"SELECT rowid, NULL, place, 0, 0, {_HEADER}, {VALUE_AND_HISTORY} {_SCRUB_FROM} = ?"
+SCRUB_RECORD_WITHOUT_INDEXES = f"SELECT rowid, NULL, place, 0, 0, {_HEADER}, {VALUE_AND_EXTRA_FIELDS} {_SCRUB_FROM} = ?"
 ROWIDS_IN_TABLE = f"SELECT rowid, NULL {_SCRUB_FROM} > ? ORDER BY rowid LIMIT ?"
 ROWIDS_IN_KEY_INDEX = f"SELECT rowid, key FROM records INDEXED BY {_KEY_INDEX} WHERE rowid > ? ORDER BY rowid LIMIT ?"
 KEYS_AND_THEIR_ROWS = f"""SELECT looked_at.key, (SELECT 1 FROM records AS found NOT INDEXED

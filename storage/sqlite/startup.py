@@ -86,7 +86,7 @@ def _create_tables(connection: sqlite3.Connection) -> None:
     """Create all tables in one transaction, so that a crash leaves either a complete database or an empty file."""
     incarnation = secrets.token_hex(16)
     connection.execute("BEGIN IMMEDIATE")
-    for statement in (*schema.TABLES, schema.ADD_HISTORY_COLUMN):
+    for statement in (*schema.TABLES, schema.ADD_EXTRA_FIELDS_COLUMN):
         connection.execute(statement)
     create_indexes(connection)
     connection.execute(schema.INSERT_DIRECTORY, (incarnation, 0, directory_checksum(incarnation, 0)))

@@ -110,8 +110,8 @@ class SqliteWriter:
             self._load_state(connection)
             if truncation_reason is not None:
                 self._store_truncation_reason(connection, truncation_reason)
-            if not has_column(connection, "history"):
-                self._run_transaction(connection, partial(connection.execute, schema.ADD_HISTORY_COLUMN))
+            if not has_column(connection, schema.EXTRA_FIELDS):
+                self._run_transaction(connection, partial(connection.execute, schema.ADD_EXTRA_FIELDS_COLUMN))
                 self._checkpointer.checkpoint(connection)
             if has_legacy_indexes(connection):
                 self.legacy_indexes_reason = migrate_indexes(

@@ -138,7 +138,7 @@ class Inspection:
         version = read_pragma(self._connection, "user_version")
         stored = self._connection.execute("SELECT sql FROM sqlite_master")
         defined = [
-            str(sql).replace(f", {schema.HISTORY_COLUMN}", "").replace(f", {indexes.SHARD_COLUMN}", "").split()
+            str(sql).replace(f", {schema.EXTRA_FIELDS_COLUMN}", "").replace(f", {indexes.SHARD_COLUMN}", "").split()
             for (sql,) in stored
         ]
         wanted = [sql for sql in schema.TABLES if sql != schema.STATE_JOURNAL or version >= schema.SCHEMA_VERSION]
@@ -202,12 +202,12 @@ class Inspection:
             )
 
     async def _check_rows(self) -> None:
-        has_history = indexes.has_column(self._connection, "history")
+        has_extra_fields = indexes.has_column(self._connection, schema.EXTRA_FIELDS)
         is_legacy = has_legacy_indexes(self._connection)
 
         async def fetch(sql: str, parameters: Sequence[Any]) -> list[SqlRow]:
-            if not has_history:  # A check never changes the database, so it cannot add the column.
-                sql = sql.replace(schema.VALUE_AND_HISTORY, "value")
+            if not has_extra_fields:  # A check never changes the database, so it cannot add the column.
+                sql = sql.replace(schema.VALUE_AND_EXTRA_FIELDS, "value")
             if is_legacy:
                 sql = for_legacy_indexes(sql)
             return self._connection.execute(sql, parameters).fetchall()

@@ -1,4 +1,4 @@
-"""The history column of `records`, which older releases neither read nor update."""
+"""The column with a record's extra fields, stored as `history`, which older releases neither read nor update."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PINNED = bytes.fromhex("920992050354ae27d1")
 
 
 async def load_with_column(directory: Path, record: Record, column: bytes) -> ReplicaState | CorruptState:
-    """Store the record, put these bytes in its history column, and load it again."""
+    """Store the record, put these bytes in the column of its extra fields, and load it again."""
     engine = SqliteEngine(directory)
     await engine.open()
     await engine.write(StorageBatch(states={b"key": ReplicaState(record.ballot, record)}))
@@ -36,16 +36,16 @@ async def load_with_column(directory: Path, record: Record, column: bytes) -> Re
         await engine.close()
 
 
-async def test_pinned_history_column_is_decoded(tmp_path: Path) -> None:
+async def test_pinned_extra_fields_column_is_decoded(tmp_path: Path) -> None:
     assert await load_with_column(tmp_path, PLAIN, PINNED) == ReplicaState(9, TOUCHED)
 
 
-async def test_history_column_is_ignored_after_an_older_release_replaces_the_record(tmp_path: Path) -> None:
+async def test_extra_fields_column_is_ignored_after_an_older_release_replaces_the_record(tmp_path: Path) -> None:
     newer = Record(20, 20, False, b"newer")
     assert await load_with_column(tmp_path, newer, PINNED) == ReplicaState(20, newer)
 
 
-async def test_flipped_bit_in_the_history_column_is_reported_as_corruption(tmp_path: Path) -> None:
+async def test_flipped_bit_in_the_extra_fields_column_is_reported_as_corruption(tmp_path: Path) -> None:
     flipped = PINNED[:3] + bytes([PINNED[3] ^ 1]) + PINNED[4:]
     assert isinstance(await load_with_column(tmp_path, PLAIN, flipped), CorruptState)
 
