@@ -13,6 +13,7 @@ import sqlite3
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from kvstore.storage.engine import CorruptRow, CorruptState, Pause, RepairFailed, ScrubPage, StorageError, no_pause
@@ -59,19 +60,30 @@ class _CheckedRow(NamedTuple):
 
     @classmethod
     def from_columns(cls, columns: SqlRow) -> _CheckedRow:
-        number, rowid_in_key_index, key_hash, is_in_hash_index, is_in_purge_index = columns[:5]
-        return cls(number, rowid_in_key_index, key_hash, is_in_hash_index, is_in_purge_index, columns[5:])
+        return cls._make((*columns[:5], columns[5:]))
+
+    @property
+    def key(self) -> Any:
+        return self.row[0]
+
+    @property
+    def has_correct_hash(self) -> bool:
+        return isinstance(self.key, bytes) and bool(self.key_hash == hash_of(self.key))
+
+    def matches_key(self, key: bytes | None) -> bool:
+        """Return True if the row's header passes its checksum with `key` in place of the stored key."""
+        return find_row_corruption((key, *self.row[1 : SIZE + 1])) is None
 
     @property
     def corruption(self) -> str | None:
         """A description of what is corrupt, or None if the row is intact and every index finds it."""
         row_corruption = find_row_corruption(self.row)
-        name = f"the record of key {format_key(self.row[0])}"
+        name = f"the record of key {format_key(self.key)}"
         if row_corruption is not None:
             return f"{name} {row_corruption}"
         if self.rowid_in_key_index != self.rowid:
             return f"{name} cannot be found by its key because an index is corrupt"
-        if self.key_hash != hash_of(self.row[0]) or not (self.is_in_hash_index and self.is_in_purge_index):
+        if not self.has_correct_hash or not (self.is_in_hash_index and self.is_in_purge_index):
             return f"{name} cannot be found by its key hash because an index is corrupt"
         return None
 
@@ -95,28 +107,11 @@ async def scrub_step(fetch: Fetch, after: int, limit: int, pause: Pause = no_pau
 
 
 async def _check_rows(fetch: Fetch, after: int, count: int) -> ScrubPage:
-    try:
-        checked_rows = [
-            _CheckedRow.from_columns(columns) for columns in await fetch(schema.SCRUB_RECORDS, (after, count + 1))
-        ]
-    except sqlite3.DatabaseError as error:
-        _raise_unless_corruption(error)
+    rows = await _try_fetch(fetch, schema.SCRUB_RECORDS, after, count + 1)
+    if isinstance(rows, sqlite3.DatabaseError) or not _rowids_increase(after, rows):
         return await _check_rows_one_by_one(fetch, after, count)
-    # A rowid itself may be corrupt, and continuing after it could skip many rows. So the rowids must increase,
-    # including that of one extra row after the last.
-    if any(
-        number >= following
-        for number, following in pairwise([after, *(checked_row.rowid for checked_row in checked_rows)])
-    ):
-        return await _check_rows_one_by_one(fetch, after, count)
-    has_more = len(checked_rows) > count
-    checked_rows = checked_rows[:count]
-    corrupt = [
-        await _identify_corrupt_row(fetch, checked_row, checked_row.corruption)
-        for checked_row in checked_rows
-        if checked_row.corruption is not None
-    ]
-    return ScrubPage(len(checked_rows), corrupt, checked_rows[-1].rowid if has_more else None)
+    found = [await _corruption_of(fetch, _CheckedRow.from_columns(columns)) for columns in rows[:count]]
+    return _page_of(rows, found)
 
 
 async def _check_rows_one_by_one(fetch: Fetch, after: int, count: int) -> ScrubPage:
@@ -125,85 +120,67 @@ async def _check_rows_one_by_one(fetch: Fetch, after: int, count: int) -> ScrubP
     The rowids come from the table, or from the key index if the table cannot be read.
     """
     for sql in (schema.ROWIDS_IN_TABLE, schema.ROWIDS_IN_KEY_INDEX):
-        try:
-            numbers = await fetch(sql, (after, count + 1))
-            if all(number < following for (number, _), (following, _) in pairwise([(after, None), *numbers])):
-                break
-            reason = f"the rows after rowid {after} are out of order in the table and its index; {NEEDS_NEW_DATABASE}"
-        except sqlite3.DatabaseError as error:
-            _raise_unless_corruption(error)
-            reason = f"the rows after rowid {after} cannot be read or skipped ({error}); {NEEDS_NEW_DATABASE}"
-    else:
-        return ScrubPage(0, [CorruptRow(-1, None, reason)], None)
-    has_more = len(numbers) > count
-    numbers = numbers[:count]
-    corrupt = []
-    for number, key in numbers:
-        corrupt_row = await _check_row(fetch, number, key)
-        if corrupt_row is not None:
-            corrupt.append(corrupt_row)
-    return ScrubPage(len(numbers), corrupt, numbers[-1][0] if has_more else None)
+        rows = await _try_fetch(fetch, sql, after, count + 1)
+        if isinstance(rows, sqlite3.DatabaseError):
+            problem = f"cannot be read or skipped ({rows})"
+        elif not _rowids_increase(after, rows):
+            problem = "are out of order in the table and its index"
+        else:
+            return _page_of(rows, [await _check_row(fetch, rowid, key) for rowid, key in rows[:count]])
+    return ScrubPage(0, [_unrepairable(None, f"the rows after rowid {after} {problem}")], None)
 
 
-async def _check_row(fetch: Fetch, number: int, key: bytes | None) -> CorruptRow | None:
+def _rowids_increase(after: int, rows: list[SqlRow]) -> bool:
+    """Return True if the first columns increase. A rowid may be corrupt, and continuing after it could skip many rows.
+
+    A step therefore fetches one row more than it checks, so that its last rowid is also compared with a later one.
+    """
+    return all(rowid < following for rowid, following in pairwise([after, *(row[0] for row in rows)]))
+
+
+def _page_of(rows: list[SqlRow], found: list[CorruptRow | None]) -> ScrubPage:
+    """Return the result of a step that has fetched `rows`. `found` has an item for each row that it has checked."""
+    last = rows[len(found) - 1][0] if len(rows) > len(found) else None
+    return ScrubPage(len(found), list(filter(None, found)), last)
+
+
+def _unrepairable(key: bytes | None, reason: str) -> CorruptRow:
+    return CorruptRow(-1, key, f"{reason}; {NEEDS_NEW_DATABASE}")
+
+
+async def _check_row(fetch: Fetch, rowid: int, key: bytes | None) -> CorruptRow | None:
     """Check a single row, and return None if it is intact. `key` is the row's key according to the index, if known."""
-    error: sqlite3.DatabaseError | None = None
-    for sql in (schema.SCRUB_RECORD, schema.SCRUB_RECORD_WITHOUT_INDEXES):
-        try:
-            rows = await fetch(sql, (number,))
-        except sqlite3.DatabaseError as failure:
-            _raise_unless_corruption(failure)
-            error = failure
-            continue
-        if not rows and key is None:
-            return None  # The row has been deleted since it was listed.
-        checked_row = _CheckedRow.from_columns(rows[0]) if rows else None
-        if checked_row is None or (
-            key not in (None, checked_row.row[0])
-            and find_row_corruption((key, *checked_row.row[1 : SIZE + 1])) is not None
-        ):
-            return CorruptRow(
-                -1,
-                key,
-                f"the record of key {format_key(key)} is not in the row that the index points to; {NEEDS_NEW_DATABASE}",
-            )
-        return (
-            await _identify_corrupt_row(fetch, checked_row, checked_row.corruption)
-            if checked_row.corruption is not None
-            else None
-        )
-    known = key if key is not None else await _key_in_index(fetch, number)
-    return CorruptRow(
-        -1,
-        known,
-        f"the record of key {format_key(known)} in row {number} cannot be read ({error}); {NEEDS_NEW_DATABASE}",
-    )
+    rows = await _try_fetch(fetch, schema.SCRUB_RECORD, rowid)
+    if isinstance(rows, sqlite3.DatabaseError):
+        rows = await _try_fetch(fetch, schema.SCRUB_RECORD_WITHOUT_INDEXES, rowid)
+    if isinstance(rows, sqlite3.DatabaseError):
+        known = key if key is not None else await _key_in_index(fetch, rowid)
+        return _unrepairable(known, f"the record of key {format_key(known)} in row {rowid} cannot be read ({rows})")
+    if not rows and key is None:
+        return None  # The row has been deleted since it was listed.
+    checked = _CheckedRow.from_columns(rows[0]) if rows else None
+    if checked is None or (key not in (None, checked.key) and not checked.matches_key(key)):
+        return _unrepairable(key, f"the record of key {format_key(key)} is not in the row that the index points to")
+    return await _corruption_of(fetch, checked)
 
 
-async def _identify_corrupt_row(fetch: Fetch, checked_row: _CheckedRow, reason: str | None) -> CorruptRow:
-    key = checked_row.row[0]
-    is_confirmed = (
-        checked_row.rowid_in_key_index == checked_row.rowid
-        and isinstance(key, bytes)
-        and _has_correct_hash(checked_row)
-    )
-    if (
-        find_row_corruption(checked_row.row[: SIZE + 1]) is not None and not is_confirmed
-    ):  # The key stored in the row may be the corrupt part.
-        key = await _key_in_index(fetch, checked_row.rowid)
-        if find_row_corruption((key, *checked_row.row[1 : SIZE + 1])) is not None:
-            key = None
-    return CorruptRow(checked_row.rowid, key, reason or "", is_index_fault=find_row_corruption(checked_row.row) is None)
-
-
-async def _key_in_index(fetch: Fetch, number: int) -> bytes | None:
-    """Return the key that the key index stores for a rowid, or None. This reads the whole index."""
-    try:
-        rows = await fetch(schema.KEY_IN_INDEX, (number,))
-    except sqlite3.DatabaseError as error:
-        _raise_unless_corruption(error)
+async def _corruption_of(fetch: Fetch, checked: _CheckedRow) -> CorruptRow | None:
+    """Return None if a row is intact and every index finds it. Otherwise describe it, with its key if that is known."""
+    if (reason := checked.corruption) is None:
         return None
-    return rows[0][0] if rows and isinstance(rows[0][0], bytes) else None
+    key = checked.key
+    is_confirmed = checked.rowid_in_key_index == checked.rowid and checked.has_correct_hash
+    if not checked.matches_key(key) and not is_confirmed:  # The key stored in the row may be the corrupt part.
+        key = await _key_in_index(fetch, checked.rowid)
+        if not checked.matches_key(key):
+            key = None
+    return CorruptRow(checked.rowid, key, reason, is_index_fault=find_row_corruption(checked.row) is None)
+
+
+async def _key_in_index(fetch: Fetch, rowid: int) -> bytes | None:
+    """Return the key that the key index stores for a rowid, or None. This reads the whole index."""
+    rows = await _try_fetch(fetch, schema.KEY_IN_INDEX, rowid)
+    return rows[0][0] if isinstance(rows, list) and rows and isinstance(rows[0][0], bytes) else None
 
 
 async def _find_lost_rows(fetch: Fetch, pause: Pause) -> list[CorruptRow]:
@@ -211,17 +188,11 @@ async def _find_lost_rows(fetch: Fetch, pause: Pause) -> list[CorruptRow]:
     corrupt: list[CorruptRow] = []
     after = b""
     while len(corrupt) < LOST_ROWS_MAX:
-        try:
-            rows = await fetch(schema.KEYS_AND_THEIR_ROWS, (after, KEYS_PER_STEP))
-        except sqlite3.DatabaseError as error:
-            _raise_unless_corruption(error)
-            return corrupt  # The row-by-row check has already reported the unreadable page.
-        lost = f"the index points to a row that does not exist; {NEEDS_NEW_DATABASE}"
-        corrupt += [
-            CorruptRow(-1, key, f"the record of key {format_key(key)} is lost: {lost}")
-            for key, row in rows
-            if row is None
-        ]
+        rows = await _try_fetch(fetch, schema.KEYS_AND_THEIR_ROWS, after, KEYS_PER_STEP)
+        if isinstance(rows, sqlite3.DatabaseError):
+            break  # The row-by-row check has already reported the unreadable page.
+        lost = "is lost: the index points to a row that does not exist"
+        corrupt += [_unrepairable(key, f"the record of key {format_key(key)} {lost}") for key, row in rows if not row]
         if len(rows) < KEYS_PER_STEP or not isinstance(rows[-1][0], bytes) or rows[-1][0] <= after:
             break
         after = rows[-1][0]
@@ -240,17 +211,14 @@ async def _check_displaced_writes_and_hints(fetch: Fetch) -> ScrubPage:
     ):
         after = 0
         while True:
-            try:
-                rows = await fetch(sql, (after, ROWS_PER_STEP))
-            except sqlite3.DatabaseError as error:
-                _raise_unless_corruption(error)
-                corrupt.append(CorruptRow(0, None, f"{subject} after row {after} cannot be read: {error}"))
+            rows = await _try_fetch(fetch, sql, after, ROWS_PER_STEP)
+            if isinstance(rows, sqlite3.DatabaseError):
+                corrupt.append(CorruptRow(0, None, f"{subject} after row {after} cannot be read: {rows}"))
                 break
-            found = [(row[key_column], read(row)) for row in rows]
             corrupt += [
-                CorruptRow(0, key, f"{subject} is unusable: {decoded.reason}")
-                for key, decoded in found
-                if isinstance(decoded, CorruptState)
+                CorruptRow(0, row[key_column], f"{subject} is unusable: {decoded.reason}")
+                for row in rows
+                if isinstance(decoded := read(row), CorruptState)
             ]
             checked += len(rows)
             if len(rows) < ROWS_PER_STEP or rows[-1][0] <= after:
@@ -259,14 +227,17 @@ async def _check_displaced_writes_and_hints(fetch: Fetch) -> ScrubPage:
     return ScrubPage(checked, corrupt, None)
 
 
-def _raise_unless_corruption(error: sqlite3.DatabaseError) -> None:
-    if not is_corruption(error):
-        raise StorageError(f"The background check for corruption failed and can be retried: {error}.") from error
+async def _try_fetch(fetch: Fetch, sql: str, *parameters: object) -> list[SqlRow] | sqlite3.DatabaseError:
+    """Return the rows of a query, or its error if that shows corruption. Raises StorageError for any other error."""
+    try:
+        return await fetch(sql, parameters)
+    except sqlite3.DatabaseError as error:
+        if not is_corruption(error):
+            raise StorageError(f"The background check for corruption failed and can be retried: {error}.") from error
+        return error
 
 
-def repair_rows(
-    connection: sqlite3.Connection, numbers: Sequence[int], count_commit: tuple[str, Sequence[Any]]
-) -> bool:
+def repair_rows(connection: sqlite3.Connection, rowids: Sequence[int], count_commit: schema.Statement) -> bool:
     """Delete the given rows if they are still corrupt and rebuild the indexes. Return False if none were corrupt.
 
     The repair is one transaction. It includes `count_commit`, the statement that increments the database's commit
@@ -275,88 +246,67 @@ def repair_rows(
     connection.execute(schema.DROP_PAGE_CACHE)  # Cached copies of the pages could hide the corruption on disk.
     connection.execute("BEGIN IMMEDIATE")
     try:
-        checked_rows = [
-            checked_row for number in numbers if number > 0 for checked_row in _recheck_row(connection, number)
-        ]
-        if checked_rows:
-            _delete_and_reindex(connection, checked_rows)
+        corrupt = [checked for rowid in rowids if rowid > 0 for checked in _recheck_row(connection, rowid)]
+        if corrupt:
+            _delete_and_reindex(connection, corrupt)
             connection.execute(*count_commit)
     except (RepairFailed, sqlite3.DatabaseError) as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
             raise
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
+        connection.rollback()
         raise RepairFailed(
             f"Repair failed: corrupt records cannot be removed ({error}). Nothing was changed. Other corrupt rows may "
             "be blocking the repair. If the next scrub finds none, move this data directory away and start with an "
             "empty one."
         ) from error
     connection.execute("COMMIT")
-    return bool(checked_rows)
+    return bool(corrupt)
 
 
-def _recheck_row(connection: sqlite3.Connection, number: int) -> list[_CheckedRow]:
+def _recheck_row(connection: sqlite3.Connection, rowid: int) -> list[_CheckedRow]:
     """Return a list with the row if it is still corrupt, or an empty list if it has been rewritten or deleted."""
     sql = for_legacy_indexes(schema.SCRUB_RECORD) if has_legacy_indexes(connection) else schema.SCRUB_RECORD
     try:
-        rows = connection.execute(sql, (number,)).fetchall()
+        rows = connection.execute(sql, (rowid,)).fetchall()
     except sqlite3.DatabaseError as error:
         if not is_corruption(error):
             raise
-        rows = connection.execute(schema.SCRUB_RECORD_WITHOUT_INDEXES, (number,)).fetchall()
-    return [checked_row for checked_row in map(_CheckedRow.from_columns, rows) if checked_row.corruption is not None]
+        rows = connection.execute(schema.SCRUB_RECORD_WITHOUT_INDEXES, (rowid,)).fetchall()
+    return [checked for checked in map(_CheckedRow.from_columns, rows) if checked.corruption is not None]
 
 
-def _delete_and_reindex(connection: sqlite3.Connection, checked_rows: Sequence[_CheckedRow]) -> None:
+def _delete_and_reindex(connection: sqlite3.Connection, corrupt: Sequence[_CheckedRow]) -> None:
     """Delete the corrupt rows, and then rebuild the indexes.
 
     The order matters, because an index that is rebuilt over a corrupt row could contain a key twice.
     """
     # An intact row that is only missing from an index is kept. However, if its key was written again in the meantime, a
     # newer row exists and the old one is deleted.
-    lost = [
-        checked_row
-        for checked_row in checked_rows
-        if find_row_corruption(checked_row.row) is None and not _was_rewritten(connection, checked_row)
-    ]
-    latest = {
-        checked_row.row[0]: checked_row for checked_row in sorted(lost, key=lambda checked_row: checked_row.rowid)
-    }
-    kept = {checked_row.rowid for checked_row in latest.values()}
-    to_delete = [checked_row for checked_row in checked_rows if checked_row.rowid not in kept]
+    intact = [checked for checked in corrupt if find_row_corruption(checked.row) is None]
+    lost = [checked for checked in intact if not _was_rewritten(connection, checked)]
+    latest = {checked.key: checked for checked in sorted(lost, key=attrgetter("rowid"))}.values()
+    kept = {checked.rowid for checked in latest}
+    to_delete = [checked for checked in corrupt if checked.rowid not in kept]
+    new_hashes = [(hash_of(checked.key), checked.rowid) for checked in latest if not checked.has_correct_hash]
     with _ignore_missing_index_entries(connection):
-        connection.executemany(schema.DELETE_RECORD, [(checked_row.rowid,) for checked_row in to_delete])
-        connection.executemany(
-            schema.SET_KEY_HASH,
-            [
-                (hash_of(checked_row.row[0]), checked_row.rowid)
-                for checked_row in latest.values()
-                if not _has_correct_hash(checked_row)
-            ],
-        )
+        connection.executemany(schema.DELETE_RECORD, [(checked.rowid,) for checked in to_delete])
+        connection.executemany(schema.SET_KEY_HASH, new_hashes)
         if has_column(connection, "shard"):
             connection.executemany(RESET_INVALID_SHARD, [(rowid,) for rowid in kept])
         connection.execute("REINDEX records")
-    if any(
-        not isinstance(checked_row.row[SIZE], int) or checked_row.row[SIZE] >= OVERFLOW_BYTES_MIN
-        for checked_row in to_delete
-    ):
+    if any(not isinstance(size := checked.row[SIZE], int) or size >= OVERFLOW_BYTES_MIN for checked in to_delete):
         # If a row's overflow pointer was corrupt, deleting the row has freed pages that belong to other rows.
         result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
         if result != "ok":
             raise RepairFailed(f"deleting the corrupt rows would leave the database inconsistent: {result}")
 
 
-def _was_rewritten(connection: sqlite3.Connection, checked_row: _CheckedRow) -> bool:
+def _was_rewritten(connection: sqlite3.Connection, checked: _CheckedRow) -> bool:
     """Return True if a lookup of this row's key finds a different row that has the same key."""
-    if checked_row.rowid_in_key_index in (None, checked_row.rowid):
+    if checked.rowid_in_key_index in (None, checked.rowid):
         return False
-    rows = connection.execute(schema.SCRUB_RECORD_WITHOUT_INDEXES, (checked_row.rowid_in_key_index,)).fetchall()
-    return any(_CheckedRow.from_columns(columns).row[0] == checked_row.row[0] for columns in rows)
-
-
-def _has_correct_hash(checked_row: _CheckedRow) -> bool:
-    return bool(checked_row.key_hash == hash_of(checked_row.row[0]))
+    rows = connection.execute(schema.SCRUB_RECORD_WITHOUT_INDEXES, (checked.rowid_in_key_index,)).fetchall()
+    return any(_CheckedRow.from_columns(columns).key == checked.key for columns in rows)
 
 
 @contextmanager
