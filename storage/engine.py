@@ -243,11 +243,10 @@ class StorageEngine(Protocol):
             CommitFailed: The outcome is unknown, and the engine rejects all further calls.
         """
 
-    async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """Return the committed state of each key, or an empty ReplicaState for an unknown key.
 
-        Checksums are verified, and a key whose row fails the check maps to CorruptState. If `values` is False, the
-        engine may leave out the values, lineages and request logs of the records.
+        Checksums are verified, and a key whose row fails the check maps to CorruptState.
         """
 
     def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:

@@ -77,9 +77,7 @@ class GroupCommit:
         self._pending.states[key] = state
         if self._pending.drop:
             self._pending.drop.discard(key)
-        if self._idle is not None:
-            self._wake()
-        return self.open_batch
+        return self._schedule_commit()
 
     def put_all(self, states: Mapping[bytes, ReplicaState], leaves: Mapping[int, int]) -> int:
         """Queue the states of many keys and the hash tree leaves that they change. Return the batch number."""
@@ -147,8 +145,11 @@ class GroupCommit:
         return self.open_batch if not _is_empty(self._pending) else self.open_batch - 1
 
     def _schedule_commit(self) -> int:
+        """Wake the commit task in the next event loop iteration, so that all writes of this iteration share a batch."""
         if self._idle is not None:
-            self._wake()
+            if not self._idle.done():
+                self._idle.set_result(None)
+            self._idle = None
         return self.open_batch
 
     def put_displaced(self, key: bytes, record: Record) -> int:
@@ -215,8 +216,7 @@ class GroupCommit:
             raise StorageError("Storage is stopped and accepts no more writes.")
         done: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self._exclusive_jobs.append((work, done))
-        if self._idle is not None:
-            self._wake()
+        self._schedule_commit()
         return await done
 
     def start(self) -> None:
@@ -231,8 +231,7 @@ class GroupCommit:
         does not wait for it: the writes are discarded and their waiters get RetryableWriteError.
         """
         self._stopping = True
-        if self._idle is not None:
-            self._wake()
+        self._schedule_commit()
         if self._writer is not None:
             await asyncio.wait([self._writer])
 
@@ -245,7 +244,8 @@ class GroupCommit:
                 if self._stopping:
                     self._reject_exclusive_jobs()
                     return
-                await self._wait_for_work()
+                self._idle = asyncio.get_running_loop().create_future()
+                await self._idle
                 continue
             if is_busy or _writes(self._pending) > QUIET_ROWS_MAX:
                 await self._wait_for_more_rows()
@@ -312,13 +312,6 @@ class GroupCommit:
                 self.blocked_by = None
                 return
 
-    async def _wait_for_work(self) -> None:
-        self._idle = asyncio.get_running_loop().create_future()
-        try:
-            await self._idle
-        finally:
-            self._idle = None
-
     async def _wait_for_more_rows(self) -> None:
         """Delay the commit while more writes keep arriving, up to a size limit and a time limit.
 
@@ -331,13 +324,6 @@ class GroupCommit:
         while before < (rows := _writes(self._pending)) < GATHER_ROWS_MAX and clock() < deadline_s:
             before = rows
             await asyncio.sleep(0)
-
-    def _wake(self) -> None:
-        """Wake the commit task in the next event loop iteration, so that all writes of this iteration share a batch."""
-        idle = self._idle
-        self._idle = None
-        if idle is not None and not idle.done():
-            idle.set_result(None)
 
     def _fail(self, failure: BaseException) -> None:
         self._fail_waiters(failure)

@@ -20,6 +20,8 @@ from kvstore.storage.fsync import sync_directory, sync_parent_directories
 from kvstore.storage.sqlite.log_inspection import find_log_corruption, log_bytes
 
 DATABASE_NAME = "kvstore.db"
+LOG_NAME = f"{DATABASE_NAME}-wal"
+LOG_INDEX_NAME = f"{DATABASE_NAME}-shm"
 LOCK_NAME = "lock"
 RESERVE_NAME = "reserve"
 LOG_TRUNCATED_MARKER = "log-cut-short"
@@ -31,6 +33,9 @@ A database that is found corrupt at startup is renamed immediately. If a commit 
 this marker makes the next start rename it. Until then, the node has either exited or stopped taking part in the
 cluster.
 """
+
+STATE_FILE_NAMES = (DATABASE_NAME, LOG_NAME, LOG_INDEX_NAME, LOG_TRUNCATED_MARKER, CORRUPT_MARKER)
+"""The files that hold a node's state. A data directory without them is treated as new."""
 
 _PAGE_COUNTS = Struct("=II")
 _PAGE_COUNTS_OFFSET = 16
@@ -49,6 +54,7 @@ class DataDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.database = path / DATABASE_NAME
+        self.log = path / LOG_NAME
         self._lock: int | None = None
         self._log_index: int | None = None
         self._index_header: mmap.mmap | None = None
@@ -81,11 +87,6 @@ class DataDirectory:
         """
         os.close(os.open(self.database, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE))
         sync_parent_directories(self.database)
-
-    @property
-    def log(self) -> Path:
-        """The path of the database's write-ahead log."""
-        return self.path / f"{DATABASE_NAME}-wal"
 
     def detect_log_truncation(self) -> str | None:
         """Return the reason why SQLite will discard commits from a corrupt write-ahead log, or None if it will not.
@@ -140,9 +141,7 @@ class DataDirectory:
                 with contextlib.suppress(OSError):  # The disk may be full.
                     self.mark_corrupt("an attempt to rename and replace the database was interrupted")
             number = next(n for n in count(1) if not (self.path / f"{DATABASE_NAME}.damaged-{n}").exists())
-            log = f"{DATABASE_NAME}-wal"
-            log_index = f"{DATABASE_NAME}-shm"
-            for name in (DATABASE_NAME, log, log_index, LOG_TRUNCATED_MARKER, CORRUPT_MARKER):
+            for name in STATE_FILE_NAMES:
                 if (self.path / name).exists():
                     (self.path / name).rename(self.path / f"{name}.damaged-{number}")
             sync_directory(self.path)
@@ -157,7 +156,7 @@ class DataDirectory:
         fail with an unknown outcome. The file stays open until `release`, because closing it would release SQLite's
         locks on it.
         """
-        self._log_index = os.open(self.path / f"{DATABASE_NAME}-shm", os.O_RDWR | os.O_CLOEXEC)
+        self._log_index = os.open(self.path / LOG_INDEX_NAME, os.O_RDWR | os.O_CLOEXEC)
         current_size = os.fstat(self._log_index).st_size
         with contextlib.suppress(OSError):  # If the disk is already full, reads still work and writes may too.
             os.pwrite(self._log_index, bytes(max(0, size - current_size)), current_size)

@@ -38,14 +38,15 @@ from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
-from kvstore.storage.sqlite.journals.flusher import JournalFlusher, jitter_of
+from kvstore.storage.sqlite.journals.flusher import JournalFlusher
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
+from kvstore.storage.sqlite.purgeable import find_purgeable
 from kvstore.storage.sqlite.ranges.pieces import key_at
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
-from kvstore.storage.sqlite.ranges.summary_updates import SummaryUpdate
+from kvstore.storage.sqlite.ranges.summary_updates import SummaryChange, apply_commit, plan_changes, read_old_rows
 from kvstore.storage.sqlite.reader import SqliteReader
 from kvstore.storage.sqlite.scrub import scrub_step
 from kvstore.storage.sqlite.statements import batch_statements
@@ -95,13 +96,13 @@ class SqliteEngine:
         self.metadata: dict[str, bytes] = {}
         self.leaves: dict[int, int] = {}
         self._journal = StateJournal({}, 0, JournalSlots())
-        self._flusher = self._create_flusher()
+        self._flusher = JournalFlusher(self._journal, self._commit_flush_step, lambda: self.commit_sequence)
         self._ranges = RangeScanner()
         self._preparer = SummaryPreparer(
             self._ranges,
             partial(SqliteEngine.read_range, self),
             lambda *query: self._usable_reader().fetch_step(*query),
-            lambda within_s: self._flusher.flush_gradually(within_s),  # noqa: PLW0108 - open() replaces the flusher
+            self._flusher.flush_gradually,
         )
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""
@@ -135,23 +136,14 @@ class SqliteEngine:
         assert self._thread is None, "open() must be called only once"
         self._thread = WorkerThread("kvstore-writer")
         try:
-            await self._in_thread(self._writer.open)
+            self._journal = self._flusher.journal = await self._in_thread(self._writer.open)
             self.incarnation = self._writer.incarnation
             self.commit_sequence = self._writer.commit_sequence
             self.metadata = dict(self._writer.metadata)
             self.leaves = self._writer.leaf_sums.current()
-            self._journal = StateJournal(
-                self._writer.journalled,
-                self._writer.last_entry,
-                self._writer.journal_slots,
-                jitter_of(self.incarnation),
-            )
-            self._writer.journalled = {}
             self._journal.scale_to(self._directory.pages_in_database())
-            self._flusher = self._create_flusher()
-            if self._closing is not None:
-                self._flusher.stop()
-            self._flusher.schedule_idle_flush()
+            if not self._journal.is_empty:
+                self._flusher.start_idle_timer()
             self._reader = await SqliteReader.open(self._directory.database, self._reader_cache_bytes, self._thread)
             self._reader.has_legacy_indexes = self.legacy_indexes_reason is not None
         except sqlite3.Error as error:
@@ -174,22 +166,23 @@ class SqliteEngine:
     async def _transact(self, batch: StorageBatch) -> None:
         """Commit a batch in the writer thread. The caller must ensure that no other transaction is in progress."""
         plan = self._journal.plan(batch, self.commit_sequence + 1)
-        statements = batch_statements(batch, plan, self._writer.shard)
-        update = SummaryUpdate(self._ranges.cache, plan.flushed, plan.direct)
+        statements = plan.statements if plan.is_entry_only else batch_statements(batch, plan, self._writer.shard)
+        summary_changes = plan_changes(self._ranges.cache, plan) if self._ranges.cache.intervals else []
 
         def commit() -> int:
-            update.read_old_rows(self._writer.fetch)
+            if summary_changes:
+                read_old_rows(summary_changes, self._writer.fetch)
             return self._writer.commit(statements, batch, plan)
 
         self._in_flight = asyncio.get_running_loop().create_future()
         assert self._thread is not None
-        await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan, update))
+        await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan, summary_changes))
 
-    async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """Return the committed state of each key, from the state journal if it is there, or else from the table."""
         reader = self._usable_reader()
         found, rest = self._load_journalled(keys) if len(self._journal) else ({}, keys)
-        loaded = await reader.load(rest, values=values) if rest else {}
+        loaded = await reader.load(rest) if rest else {}
         if CorruptState in map(type, loaded.values()):
             self._ranges.cache.clear()  # A summary cannot be updated when the corrupt row is replaced.
         return {**found, **loaded}
@@ -203,7 +196,7 @@ class SqliteEngine:
         found, rest = self._load_journalled(keys)
         if not rest:
             return found
-        rows = reader.try_load(rest)
+        rows = None if reader.inline is None else reader.inline.load(rest)
         return None if rows is None else found | rows
 
     def _load_journalled(self, keys: Sequence[bytes]) -> tuple[dict[bytes, ReplicaState], Sequence[bytes]]:
@@ -217,21 +210,13 @@ class SqliteEngine:
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         """Return the records of these keys and the sizes of their values, without reading the values from disk."""
         reader = self._usable_reader()
-        entries = []
-        rest = []
-        for key in keys:
-            if (state := self._journal.get(key)) is None:
-                rest.append(key)
-            elif state.record is not None:
-                entries.append(ScanEntry.from_record(key, state.record, values=False))
+        found, rest = self._load_journalled(keys)
+        entries = [ScanEntry.from_record(key, state.record, False) for key, state in found.items() if state.record]
         return entries + await reader.describe(rest)
 
     async def flush_journal(self) -> None:
         """Copy all journalled writes to the records table, so that queries see them. Raises the errors of write()."""
         await self._flusher.flush()
-
-    def _create_flusher(self) -> JournalFlusher:
-        return JournalFlusher(self._journal, self._commit_flush_step, lambda: self.commit_sequence)
 
     async def _commit_flush_step(self, batch: StorageBatch) -> None:
         """Commit a batch for the flusher, and report a failure to `on_failure`, because no writer may be waiting."""
@@ -353,10 +338,11 @@ class SqliteEngine:
         # Check the journal first, because a state may move from the journal to the table during the query.
         may_be_journalled = self._journal.may_promise_up_to(ballot_max)
         journalled = self._journal.key_views()
-        found = await self._usable_reader().purgeable(hash_ranges, ballot_max, expired_before_ms, limit)
+        query = (hash_ranges, ballot_max, expired_before_ms, limit)
+        found = await find_purgeable(self._usable_reader().fetch_step, *query)
         if may_be_journalled or not all(keys.isdisjoint(found) for keys in journalled):
             await self.flush_journal()
-            found = await self._usable_reader().purgeable(hash_ranges, ballot_max, expired_before_ms, limit)
+            found = await find_purgeable(self._usable_reader().fetch_step, *query)
         return found
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
@@ -446,28 +432,44 @@ class SqliteEngine:
         return self._reader
 
     def _on_commit_finished(
-        self, batch: StorageBatch, plan: CommitPlan, update: SummaryUpdate, outcome: int | BaseException
+        self, batch: StorageBatch, plan: CommitPlan, summary_changes: list[SummaryChange], outcome: int | BaseException
     ) -> None:
         self._record_failure(outcome)
-        in_flight = self._in_flight
-        self._in_flight = None
-        if in_flight is not None:
-            in_flight.set_result(None)
+        if self._in_flight is not None:
+            self._in_flight.set_result(None)
+            self._in_flight = None
         if isinstance(outcome, int):
             self.commit_sequence = outcome
             self.metadata.update(batch.metadata)
             for name in batch.drop_metadata:
                 self.metadata.pop(name, None)
-            update.finish()
-            self._ranges.cache.note_purged(batch.drop)
             self._journal.on_committed(plan)
-            if self._closing is None:
-                self._preparer.note(batch.states)
+            self._update_range_summaries(batch, plan, summary_changes)
             if plan.obsolete_up_to:
                 self._journal.scale_to(self._directory.pages_in_database())
-            self._flusher.schedule_idle_flush()
+            if self._flusher.timer is None and not self._journal.is_empty:
+                self._flusher.start_idle_timer()
+            elif plan.encoded:
+                self._flusher.last_entry_s = asyncio.get_running_loop().time()
         elif isinstance(outcome, RetryableWriteError):
             self._journal.on_rolled_back(plan)
+
+    def _update_range_summaries(self, batch: StorageBatch, plan: CommitPlan, changes: list[SummaryChange]) -> None:
+        """Pass a finished commit on to the range summaries, if any are cached or a key was deleted or given a TTL.
+
+        A summary may have been cached during the transaction, so the cache can need this call even without `changes`.
+        Internal keys, which begin with a NUL byte, get no summaries in the background.
+        """
+        if self._ranges.cache.intervals:
+            apply_commit(self._ranges.cache, plan, changes)
+            self._ranges.cache.note_purged(batch.drop)
+        deleted_or_expiring = [
+            key
+            for key, state in batch.states.items()
+            if (record := state.record) is not None and (record.value is None or record.expires_at_ms) and key[0]
+        ]
+        if deleted_or_expiring and self._closing is None:
+            self._preparer.note(deleted_or_expiring)
 
     def _on_repair_finished(self, outcome: int | BaseException) -> None:
         self._ranges.cache.clear()

@@ -36,8 +36,7 @@ def rollback_on_error(connection: sqlite3.Connection) -> Iterator[None]:
 
 def roll_back(connection: sqlite3.Connection, error: sqlite3.OperationalError) -> RetryableWriteError | None:
     """Roll a failed transaction back. Return the error to raise if it may be retried, and None otherwise."""
-    if connection.in_transaction:
-        connection.execute("ROLLBACK")
+    connection.rollback()  # This does nothing if SQLite has already rolled the transaction back.
     code = error.sqlite_errorcode & 0xFF
     if code == sqlite3.SQLITE_BUSY:  # The write lock is taken when a transaction begins, so nothing was written.
         return WriteLocked(

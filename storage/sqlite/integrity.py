@@ -12,7 +12,7 @@ checksum.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
 from struct import Struct
 from typing import Any
@@ -25,6 +25,10 @@ pack_header_numbers = Struct("<10q").pack
 _HINT = Struct("<4q")
 _LENGTH = Struct("<q")
 _TRAILER = Struct("<I")
+
+
+class ChecksumMismatch(Exception):
+    """A journal entry or a row of hash tree leaves does not match its checksum."""
 
 
 def value_checksum(value: bytes | None) -> int:
@@ -125,3 +129,11 @@ def matches_checksum(checksum_of: Callable[[Any, Any], int], row: tuple[Any, Any
         return bool(checksum_of(row[0], row[1]) == row[2])
     except (AttributeError, TypeError, struct.error):
         return False
+
+
+def verified_blobs(rows: Iterable[tuple[Any, Any, Any]]) -> Iterator[tuple[int, bytes]]:
+    """Yield the number and the content of rows that end with their blob_checksum(). Raises ChecksumMismatch."""
+    for row in rows:
+        if not matches_checksum(blob_checksum, row):
+            raise ChecksumMismatch
+        yield row[:2]

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from kvstore.storage.sqlite import indexes
 from kvstore.storage.sqlite.errors import roll_back
+from kvstore.storage.sqlite.indexes import HAS_SAME_PURGE_TIME, HAS_SAME_SHARD, IN_ANY_SHARD, IS_DUE_FOR_PURGE
 
 LEGACY_INDEXES = {
     "records_by_place": "CREATE INDEX records_by_place ON records (place)",
@@ -35,12 +36,7 @@ def has_legacy_indexes(connection: sqlite3.Connection) -> bool:
 
 def for_legacy_indexes(sql: str) -> str:
     """Rewrite a query for a database that still has the legacy indexes. The query returns the same rows."""
-    for condition in (
-        indexes.IN_ANY_SHARD,
-        indexes.IS_DUE_FOR_PURGE,
-        indexes.HAS_SAME_SHARD,
-        indexes.HAS_SAME_PURGE_TIME,
-    ):
+    for condition in (IN_ANY_SHARD, IS_DUE_FOR_PURGE, HAS_SAME_SHARD, HAS_SAME_PURGE_TIME):
         sql = sql.replace(condition, "")
     return sql
 
@@ -75,8 +71,7 @@ def _replace_indexes(connection: sqlite3.Connection, free_bytes: int) -> str | N
         connection.execute("BEGIN IMMEDIATE")
         indexes.create_indexes(connection)
     except sqlite3.DatabaseError as error:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
+        connection.rollback()
         return str(error)
     try:
         connection.execute("COMMIT")

@@ -1,7 +1,7 @@
 """Finds the rows that tombstone garbage collection may purge, and verifies their headers.
 
-The rows of one partition are spread thinly over the table. For several partitions, this module therefore takes the
-rowids from the purge index first, and then reads all rows in table order, so that each page is read once.
+The rows of one partition are spread thinly over the table. This module therefore takes the rowids from the purge index
+first, and then reads all rows in table order, so that each page is read once.
 
 Each query returns a single row of concatenated columns. Fetching a row for each key would make the reading thread
 compete with the event loop for the GIL once for each key.
@@ -41,17 +41,9 @@ Each content type starts with a space, because group_concat() drops leading empt
 
 
 async def find_purgeable(
-    fetch: Fetch, hashes: tuple[int, int], ballot_max: int, expired_before_ms: int, limit: int
-) -> dict[bytes, int]:
-    """Return the result of StorageEngine.purgeable for one range of key hashes."""
-    (result,) = await fetch(f"{_HEADERS}rowid IN ({PURGEABLE})", (*hashes, ballot_max, expired_before_ms, limit))
-    return _ballots_of_intact_rows(result)
-
-
-async def find_purgeable_in_table_order(
     fetch: Fetch, hash_ranges: Sequence[tuple[int, int]], ballot_max: int, expired_before_ms: int, limit: int
 ) -> dict[bytes, int]:
-    """Return the result of StorageEngine.purgeable for several ranges. This does not work with the legacy indexes."""
+    """Return the result of StorageEngine.purgeable, as far as the records table has it. Raises StorageError."""
     rowids = []
     for hashes in hash_ranges:
         parameters = (*hashes, ballot_max, expired_before_ms, limit)

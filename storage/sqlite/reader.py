@@ -9,7 +9,7 @@ storage/engine.py documents the methods in full.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -30,7 +30,6 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
 from kvstore.storage.sqlite.inline_reader import InlineReader
 from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes
-from kvstore.storage.sqlite.purgeable import find_purgeable, find_purgeable_in_table_order
 from kvstore.storage.sqlite.ranges.columns import SEPARATOR, bytes_of, concatenated
 from kvstore.storage.sqlite.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
@@ -69,7 +68,7 @@ class SqliteReader:
     def __init__(self, database: Path, cache_bytes: int) -> None:
         self._connections = [ReadConnection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
         self._loads, self._scans, self._scrubs = self._connections
-        self._inline: InlineReader | None = None
+        self.inline: InlineReader | None = None
         self.has_legacy_indexes = False
         """True if the database still has the indexes of an older release (see legacy_indexes.py)."""
 
@@ -83,43 +82,36 @@ class SqliteReader:
         try:
             for connection in reader._connections:
                 await connection.open(daemon_thread)
-            reader._inline = await daemon_thread.submit(partial(InlineReader, database))
+            reader.inline = await daemon_thread.submit(partial(InlineReader, database))
         except BaseException:
             await reader.close()
             raise
         return reader
 
-    async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """Return the stored state of each key, using one query for up to 64 keys."""
-        unique_keys = list(dict.fromkeys(keys))
         found: dict[bytes, ReplicaState | CorruptState] = {}
-        for start in range(0, len(unique_keys), KEYS_PER_LOAD[-1]):
-            found.update(await self._load_chunk(unique_keys[start : start + KEYS_PER_LOAD[-1]], values))
+        for chunk in _chunks(list(dict.fromkeys(keys))):
+            # After corruption, each key gets its own query, so that a page or row affects only the keys stored in it.
+            found |= await self._load_chunk(chunk) or {key: await self._load_one(key) for key in chunk}
         return found
 
-    def try_load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
-        """Return the stored state of each key without using a thread, or None if `load` must be used instead."""
-        return None if self._inline is None else self._inline.load(keys)
-
-    async def _load_chunk(self, keys: list[bytes], values: bool) -> dict[bytes, ReplicaState | CorruptState]:
-        size = next(size for size in KEYS_PER_LOAD if size >= len(keys))
+    async def _load_chunk(self, keys: list[bytes]) -> dict[bytes, ReplicaState | CorruptState] | None:
+        """Load keys with one query. Return None if it meets a corrupt page, or if the index returns other keys."""
         try:
-            sql = (_SELECTS if values else _SELECT_HEADERS)[size]
-            rows = await self._loads.fetch(sql, keys + keys[-1:] * (size - len(keys)))
+            rows = await self._look_up(_SELECTS, keys)
         except sqlite3.DatabaseError as error:
-            return await self._load_one_by_one(keys, error)
+            if not is_corruption(error):
+                raise StorageError(f"Read failed for {len(keys)} keys: {error}.") from error
+            return None
         states = {row[0]: state_of(row) for row in rows}
-        if len(states) < len(rows) or not states.keys() <= set(keys):  # The index returned rows of other keys.
-            return await self._load_one_by_one(keys, None)
+        if len(states) < len(rows) or not states.keys() <= set(keys):
+            return None
         return {key: states.get(key, _UNKNOWN_KEY) for key in keys}
 
-    async def _load_one_by_one(
-        self, keys: list[bytes], error: sqlite3.DatabaseError | None
-    ) -> dict[bytes, ReplicaState | CorruptState]:
-        """Load each key with its own query, so that a corrupt page or row affects only the keys stored in it."""
-        if error is not None and not is_corruption(error):
-            raise StorageError(f"Read failed for {len(keys)} keys: {error}.") from error
-        return {key: await self._load_one(key) for key in keys}
+    def _look_up(self, selects: Mapping[int, str], keys: list[bytes]) -> Awaitable[list[SqlRow]]:
+        size = next(size for size in KEYS_PER_LOAD if size >= len(keys))
+        return self._loads.fetch(selects[size], keys + keys[-1:] * (size - len(keys)))
 
     async def _load_one(self, key: bytes) -> ReplicaState | CorruptState:
         try:
@@ -136,14 +128,12 @@ class SqliteReader:
             )
         return state_of(rows[0])
 
-    async def describe(self, keys: list[bytes]) -> list[ScanEntry]:
+    async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         """Return the records of these keys and the sizes of their values, without reading the values."""
         entries = []
-        for start in range(0, len(keys), KEYS_PER_LOAD[-1]):
-            chunk = keys[start : start + KEYS_PER_LOAD[-1]]
-            size = next(size for size in KEYS_PER_LOAD if size >= len(chunk))
+        for chunk in _chunks(list(keys)):
             try:
-                rows = await self._loads.fetch(_SELECT_HEADERS[size], chunk + chunk[-1:] * (size - len(chunk)))
+                rows = await self._look_up(_SELECT_HEADERS, chunk)
             except sqlite3.Error as error:
                 raise StorageError(f"Read failed for the sizes of {len(chunk)} values: {error}.") from error
             entries += [
@@ -249,19 +239,6 @@ class SqliteReader:
         bounds = max(prefix, successor(after)), prefix + b"\xff"  # Keys are UTF-8, which never contains 0xFF.
         return [(row[0], row[1]) for row in await self.fetch_step(schema.EXPIRING, (*bounds, from_ms, until_ms, limit))]
 
-    async def purgeable(
-        self, hash_ranges: Sequence[tuple[int, int]], ballot_max: int, expired_before_ms: int, limit: int
-    ) -> dict[bytes, int]:
-        """Return the keys that garbage collection may purge, up to `limit` for each range of hashes, with ballots."""
-        if len(hash_ranges) > 1 and not self.has_legacy_indexes:
-            return await find_purgeable_in_table_order(
-                self.fetch_step, hash_ranges, ballot_max, expired_before_ms, limit
-            )
-        ballots: dict[bytes, int] = {}
-        for hashes in hash_ranges:
-            ballots |= await find_purgeable(self.fetch_step, hashes, ballot_max, expired_before_ms, limit)
-        return ballots
-
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
         """Return one page of the hints (writes kept for unreachable replicas) whose numbers are above `after`."""
         hints: dict[int, Hint] = {}
@@ -296,13 +273,17 @@ class SqliteReader:
 
     async def close(self) -> None:
         """Wait for the queries in progress and close the read connections. Safe to call twice."""
-        if self._inline is not None:
-            self._inline.close()
+        if self.inline is not None:
+            self.inline.close()
         for connection in self._connections:
             await connection.close()
 
 
 _UNKNOWN_KEY = ReplicaState()
+
+
+def _chunks(keys: list[bytes]) -> Iterator[list[bytes]]:
+    return (keys[start : start + KEYS_PER_LOAD[-1]] for start in range(0, len(keys), KEYS_PER_LOAD[-1]))
 
 
 def _has_correct_hash(row: SqlRow) -> bool:

@@ -9,13 +9,16 @@ from pathlib import Path
 from kvstore.storage.engine import DataDirectoryCorrupt, DataDirectoryUnusable
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.indexes import create_indexes
-from kvstore.storage.sqlite.integrity import blob_checksum, directory_checksum, matches_checksum
+from kvstore.storage.sqlite.integrity import directory_checksum, verified_blobs
 from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, pack_entry
 from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
 
 
 def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes: int) -> None:
-    """Check the database's format, apply the writer's settings, and create or upgrade the tables if necessary."""
+    """Check the database's format, apply the writer's settings, and create or upgrade the tables if necessary.
+
+    Raises ChecksumMismatch if the state journal of an older schema version is corrupt.
+    """
     _check_format(connection, database)
     version = read_pragma(connection, "user_version")
     is_new = version == 0
@@ -26,7 +29,7 @@ def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes
     if is_new:
         _create_tables(connection)
     elif version < schema.SCHEMA_VERSION:
-        _upgrade_schema(connection, database, version)
+        _upgrade_schema(connection, version)
 
 
 def verify_after_log_truncation(connection: sqlite3.Connection, truncation_reason: str) -> None:
@@ -50,11 +53,11 @@ def verify_after_log_truncation(connection: sqlite3.Connection, truncation_reaso
     )
 
 
-def checksum_error(database: Path, problem: str) -> DataDirectoryCorrupt:
-    """Return the error for a checksum mismatch in data that the whole node depends on. `problem` describes it."""
+def checksum_error(database: Path, part: str) -> DataDirectoryCorrupt:
+    """Return the error for a checksum mismatch in a part of the database that the whole node depends on."""
     return DataDirectoryCorrupt(
-        f"Corrupt database: {database} cannot be used because {problem}. Nothing was changed. The node may "
-        "have lost Paxos promises, so replace this member and give it an empty data directory."
+        f"Corrupt database: {database} cannot be used because {part} does not match its checksum. Nothing was changed. "
+        "The node may have lost Paxos promises, so replace this member and give it an empty data directory."
     )
 
 
@@ -95,7 +98,7 @@ def _create_tables(connection: sqlite3.Connection) -> None:
     connection.execute("COMMIT")
 
 
-def _upgrade_schema(connection: sqlite3.Connection, database: Path, version: int) -> None:
+def _upgrade_schema(connection: sqlite3.Connection, version: int) -> None:
     """Upgrade a database of schema version 2 or 3 to the current format of the write journal, in one transaction."""
     connection.execute("BEGIN IMMEDIATE")
     entries: list[tuple[int, bytes, int]] = []
@@ -103,9 +106,7 @@ def _upgrade_schema(connection: sqlite3.Connection, database: Path, version: int
         entries = connection.execute(schema.SELECT_VERSION_3_JOURNAL).fetchall()
         connection.execute("DROP TABLE state_journal")
     connection.execute(schema.STATE_JOURNAL)
-    for row, (number, content, checksum) in enumerate(entries, OBSOLETE_MARKER_SLOT + 1):
-        if not matches_checksum(blob_checksum, (number, content, checksum)):
-            raise checksum_error(database, "the journal of recent writes does not match its checksum")
+    for row, (number, content) in enumerate(verified_blobs(entries), OBSOLETE_MARKER_SLOT + 1):
         connection.execute(schema.WRITE_JOURNAL_ENTRY, (row, pack_entry(number, content)))
     connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
     connection.execute("COMMIT")

@@ -14,7 +14,6 @@ from kvstore.storage.engine import MEMBERS_CHANGED_METADATA, StorageBatch
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.integrity import metadata_checksum
-from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, pack_entry
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan
 from kvstore.storage.sqlite.rows import UPSERT_PARAMETERS, displaced_row, hint_row, upsert_parameters
 from kvstore.storage.sqlite.schema import Statement, multi_row_statements, sql_by_size
@@ -43,26 +42,22 @@ def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int | None) -
         statements += _upserts(plan.direct, shard)
     if batch.drop:
         statements += multi_row_statements(_DROPS, [(key,) for key in sorted(batch.drop)])
-    if plan.slot is not None:
-        entry = pack_entry(plan.number, plan.encoded).ljust(plan.slot.size, b"\0")
-        statements.append((schema.WRITE_JOURNAL_ENTRY, (plan.slot.row, entry)))
-    if plan.clears_journal:
-        statements.append((schema.CLEAR_STATE_JOURNAL, ()))
-    elif plan.obsolete_up_to:
-        statements.append((schema.WRITE_JOURNAL_ENTRY, (OBSOLETE_MARKER_SLOT, pack_entry(plan.obsolete_up_to, b""))))
+    statements += plan.statements
     if batch.hints:
         statements += multi_row_statements(_HINTS, [hint_row(number, hint) for number, hint in batch.hints.items()])
     if batch.drop_hints:
         statements += multi_row_statements(_HINT_DROPS, [(number,) for number in batch.drop_hints])
     statements += [(schema.PUT_DISPLACED, displaced_row(key, record)) for (key, _), record in batch.displaced.items()]
     statements += [(schema.DROP_DISPLACED, key_and_version) for key_and_version in batch.drop_displaced]
-    statements += [
-        (schema.SET_METADATA, (name, value, metadata_checksum(name, value))) for name, value in batch.metadata.items()
-    ]
+    statements += [metadata_statement(name, value) for name, value in batch.metadata.items()]
     statements += [(schema.DROP_METADATA, (name,)) for name in batch.drop_metadata]
     if MEMBERS_CHANGED_METADATA in batch.metadata:
         statements.append((f"PRAGMA user_version = {schema.MEMBERS_CHANGED_VERSION}", ()))
     return statements
+
+
+def metadata_statement(name: str, value: bytes) -> Statement:
+    return schema.SET_METADATA, (name, value, metadata_checksum(name, value))
 
 
 def _upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) -> Iterator[Statement]:

@@ -27,30 +27,24 @@ from kvstore.storage.engine import (
     RetryableWriteError,
     StorageBatch,
 )
-from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.checkpoints import Checkpointer
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME, DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed, roll_back, rollback_on_error
 from kvstore.storage.sqlite.in_place_promises import in_place_promise_statements
 from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS, has_column
-from kvstore.storage.sqlite.integrity import directory_checksum, matches_checksum, metadata_checksum
-from kvstore.storage.sqlite.journals.journal_slots import CorruptJournalEntry, JournalSlots
+from kvstore.storage.sqlite.integrity import ChecksumMismatch, directory_checksum, matches_checksum, metadata_checksum
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
-from kvstore.storage.sqlite.journals.state_journal import CommitPlan
+from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal, jitter_of
 from kvstore.storage.sqlite.legacy_indexes import has_legacy_indexes, migrate_indexes
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.reserve import DiskReserve
 from kvstore.storage.sqlite.rows import SqlRow, decode_text
 from kvstore.storage.sqlite.schema import Statement
 from kvstore.storage.sqlite.scrub import repair_rows
-from kvstore.storage.sqlite.startup import (
-    checksum_error,
-    prepare_database,
-    verify_after_log_truncation,
-)
-from kvstore.storage.sqlite.statements import batch_statements
+from kvstore.storage.sqlite.startup import checksum_error, prepare_database, verify_after_log_truncation
+from kvstore.storage.sqlite.statements import batch_statements, metadata_statement
 
 LOG_CHECK_INTERVAL_COMMITS = 16
 """Commits that write only a journal entry check the size of the write-ahead log once in this many commits.
@@ -67,10 +61,6 @@ class SqliteWriter:
         self.commit_sequence = 0
         self.metadata: dict[str, bytes] = {}
         self.leaf_sums = LeafSums()
-        self.journalled: dict[bytes, ReplicaState] = {}
-        """The key states that were replayed from the state journal when the database was opened."""
-        self.last_entry = 0
-        self.journal_slots = JournalSlots()
         self.legacy_indexes_reason: str | None = None
         """The reason why the indexes of an older release could not be replaced, or None if the indexes are current."""
         self._shard_position = 0
@@ -90,16 +80,15 @@ class SqliteWriter:
         """
         return self._shard_position // ROWS_PER_SHARD % SHARDS if self.legacy_indexes_reason is None else None
 
-    def open(self) -> None:
-        """Lock the data directory, open the database, and load the node's metadata and journals.
+    def open(self) -> StateJournal:
+        """Lock the data directory, open the database, load the node's metadata, and return the replayed state journal.
 
         Raises DataDirectoryLocked, DataDirectoryUnusable or DataDirectoryCorrupt.
         """
         try:
             self._prepare_directory()
             truncation_reason = self._directory.detect_log_truncation()
-            self._connection = sqlite3.connect(self._directory.database, isolation_level=None)
-            connection = self._connection
+            connection = self._connection = sqlite3.connect(self._directory.database, isolation_level=None)
             connection.text_factory = decode_text
             prepare_database(connection, self._directory.database, self._cache_bytes)
             if truncation_reason is not None:
@@ -107,18 +96,20 @@ class SqliteWriter:
             self._directory.reserve_log_index(schema.LOG_INDEX_BYTES)
             if not self._checkpointer.checkpoint(connection):
                 self._checkpointer.trim_log_file(connection)
-            self._load_state(connection)
+            journal = self._load_state(connection)
             if truncation_reason is not None:
                 self._store_truncation_reason(connection, truncation_reason)
             if not has_column(connection, schema.EXTRA_FIELDS):
                 self._run_transaction(connection, partial(connection.execute, schema.ADD_EXTRA_FIELDS_COLUMN))
                 self._checkpointer.checkpoint(connection)
             if has_legacy_indexes(connection):
-                self.legacy_indexes_reason = migrate_indexes(
-                    connection, self._directory.path, self._directory.free_bytes()[0]
-                )
+                free, _ = self._directory.free_bytes()
+                self.legacy_indexes_reason = migrate_indexes(connection, self._directory.path, free)
                 self._checkpointer.checkpoint(connection)
             self._shard_position = self.commit_sequence * ROWS_PER_SHARD  # Restarts must not favour one shard.
+            return journal
+        except ChecksumMismatch as error:
+            raise checksum_error(self._directory.database, "the journal of recent writes") from error
         except (sqlite3.Error, OSError, RetryableWriteError) as error:
             error_type = DataDirectoryCorrupt if is_malformed(error) else DataDirectoryUnusable
             raise error_type(
@@ -131,13 +122,39 @@ class SqliteWriter:
 
         Raises RetryableWriteError if nothing was changed in memory or on disk, and CommitFailed otherwise.
         """
-        connection = self._usable_connection()
-        try:
-            return self._commit(connection, statements, batch, plan)
-        except RetryableWriteError:
-            raise
-        except BaseException as failure:
-            raise self._fail(failure) from failure
+        with self._fail_on_error() as connection:
+            sequence = self.commit_sequence + 1
+            assert not plan.encoded or plan.number == sequence, "a journal entry is numbered with its commit sequence"
+            leaf_options = {"in_state_journal": bool(plan.encoded), "flush": bool(plan.obsolete_up_to)}
+
+            def execute() -> None:
+                # A journal entry contains its own commit sequence. If there is nothing else to write, one statement in
+                # autocommit mode is enough, and every statement saved is one less release of the GIL.
+                if plan.is_entry_only:
+                    connection.execute(*statements[0])
+                    return
+                leaf_statements = self.leaf_sums.statements(sequence, batch, **leaf_options)
+                count_commit = self._count_commit(sequence)
+                connection.execute("BEGIN IMMEDIATE")
+                for sql, parameters in chain(statements, leaf_statements, (count_commit,)):
+                    connection.execute(sql, parameters)
+                connection.execute("COMMIT")
+
+            try:
+                self._run_transaction(connection, execute)
+            except OutOfDiskSpace:
+                in_place = in_place_promise_statements(connection, plan.direct)
+                if not in_place:
+                    raise
+                direct = [(key, state) for key, state in plan.direct if key not in in_place]
+                statements = [*batch_statements(batch, replace(plan, direct=direct), self.shard), *in_place.values()]
+                self._run_transaction(connection, execute)
+            self._shard_position += len(plan.flushed) + len(plan.direct)
+            self.leaf_sums.on_committed(batch, **leaf_options)
+            self.commit_sequence = sequence
+            if not plan.is_entry_only or sequence % LOG_CHECK_INTERVAL_COMMITS == 0:
+                self._checkpointer.checkpoint_if_due(connection)
+            return sequence
 
     def fetch(self, sql: str, parameters: Sequence[object]) -> list[SqlRow]:
         """Run a query between two transactions, and return its rows. Raises sqlite3.Error or CommitFailed."""
@@ -185,12 +202,10 @@ class SqliteWriter:
     def repair_rows(self, rows: Sequence[int]) -> int:
         """Remove corrupt rows as described in StorageEngine.repair_rows, and return the database's commit count."""
         with self._fail_on_error() as connection:
-            sequence = self.commit_sequence + 1
-            count_commit = (schema.COUNT_COMMIT, (sequence, directory_checksum(self.incarnation, sequence)))
             with rollback_on_error(connection):
-                was_repaired = repair_rows(connection, rows, count_commit)
+                was_repaired = repair_rows(connection, rows, self._count_commit(self.commit_sequence + 1))
             if was_repaired:
-                self.commit_sequence = sequence
+                self.commit_sequence += 1
                 self._checkpointer.checkpoint(connection)
             return self.commit_sequence
 
@@ -219,29 +234,26 @@ class SqliteWriter:
         if free < schema.LOG_INDEX_BYTES:  # SQLite rebuilds the log's index when it opens the database.
             self._reserve.release(schema.LOG_INDEX_BYTES - free)
 
-    def _load_state(self, connection: sqlite3.Connection) -> None:
-        """Read and verify the data directory's id, its commit count, the metadata, the journal and the hash tree
-        leaves.
-        """
+    def _load_state(self, connection: sqlite3.Connection) -> StateJournal:
+        """Read and verify the data directory's id, its commit count, the metadata, the journal and the leaf sums."""
         database = self._directory.database
         identity = connection.execute(schema.SELECT_DIRECTORY).fetchone()
         if identity is None or not matches_checksum(directory_checksum, identity):
-            raise checksum_error(
-                database, "the row with the data directory's id and commit count does not match its checksum"
-            )
+            raise checksum_error(database, "the row with the data directory's id and commit count")
         self.incarnation, self.commit_sequence, _ = identity
         for row in connection.execute(schema.SELECT_METADATA):
             if not matches_checksum(metadata_checksum, row):
-                raise checksum_error(database, f"the metadata entry {row[0]!r} does not match its checksum")
+                raise checksum_error(database, f"the metadata entry {row[0]!r}")
             self.metadata[row[0]] = row[1]
         try:
-            self.journal_slots, entries = read_slots(connection)
-            self.journalled, leaves = replay(entries)
-        except (CorruptJournalEntry, TypeError) as error:
-            raise checksum_error(database, "the journal of recent writes does not match its checksum") from error
-        self.last_entry = max(leaves, default=0)
-        self.commit_sequence = max(self.commit_sequence, self.last_entry)
+            slots, entries = read_slots(connection)
+            states, leaves = replay(entries)
+        except TypeError as error:  # A column has the wrong type.
+            raise ChecksumMismatch from error
+        last_entry = max(leaves, default=0)
+        self.commit_sequence = max(self.commit_sequence, last_entry)
         self.leaf_sums.read(connection, leaves)
+        return StateJournal(states, last_entry, slots, jitter_of(self.incarnation))
 
     def _store_truncation_reason(self, connection: sqlite3.Connection, truncation_reason: str) -> None:
         """Record in the node's metadata why the write-ahead log lost commits.
@@ -249,54 +261,13 @@ class SqliteWriter:
         This write does not increment the commit count. The count must stay below the value that the peers remember, so
         that the loss is detected.
         """
-        reason = truncation_reason.encode()
-        self.metadata[LOG_TRUNCATED_METADATA] = reason
+        reason = self.metadata[LOG_TRUNCATED_METADATA] = truncation_reason.encode()
         with suppress(RetryableWriteError), rollback_on_error(connection):
-            connection.execute(
-                schema.SET_METADATA, (LOG_TRUNCATED_METADATA, reason, metadata_checksum(LOG_TRUNCATED_METADATA, reason))
-            )
+            connection.execute(*metadata_statement(LOG_TRUNCATED_METADATA, reason))
             self._directory.clear_log_truncation_marker()
 
-    def _commit(
-        self, connection: sqlite3.Connection, statements: Sequence[Statement], batch: StorageBatch, plan: CommitPlan
-    ) -> int:
-        sequence = self.commit_sequence + 1
-        assert not plan.encoded or plan.number == sequence, "a journal entry is numbered with its commit sequence"
-        leaf_options = {
-            "replaces_all": batch.replaces_all_leaves,
-            "in_state_journal": bool(plan.encoded),
-            "flush": bool(plan.obsolete_up_to),
-        }
-        # A journal entry contains its own commit sequence. If there is nothing else to write, one statement in
-        # autocommit mode is enough, and every statement saved is one less release of the GIL.
-        is_entry_only = len(statements) == 1 and bool(plan.encoded) and not batch.replaces_all_leaves
-
-        def execute() -> None:
-            if is_entry_only:
-                connection.execute(*statements[0])
-                return
-            leaf_statements = self.leaf_sums.statements(sequence, batch.leaves, **leaf_options)
-            count_commit = (schema.COUNT_COMMIT, (sequence, directory_checksum(self.incarnation, sequence)))
-            connection.execute("BEGIN IMMEDIATE")
-            for sql, parameters in chain(statements, leaf_statements, (count_commit,)):
-                connection.execute(sql, parameters)
-            connection.execute("COMMIT")
-
-        try:
-            self._run_transaction(connection, execute)
-        except OutOfDiskSpace:
-            in_place = in_place_promise_statements(connection, plan.direct)
-            if not in_place:
-                raise
-            direct = [(key, state) for key, state in plan.direct if key not in in_place]
-            statements = [*batch_statements(batch, replace(plan, direct=direct), self.shard), *in_place.values()]
-            self._run_transaction(connection, execute)
-        self._shard_position += len(plan.flushed) + len(plan.direct)
-        self.leaf_sums.on_committed(batch.leaves, **leaf_options)
-        self.commit_sequence = sequence
-        if not is_entry_only or sequence % LOG_CHECK_INTERVAL_COMMITS == 0:
-            self._checkpointer.checkpoint_if_due(connection)
-        return sequence
+    def _count_commit(self, sequence: int) -> Statement:
+        return schema.COUNT_COMMIT, (sequence, directory_checksum(self.incarnation, sequence))
 
     def _run_transaction(self, connection: sqlite3.Connection, transaction: Callable[[], object]) -> None:
         """Run a transaction, and retry it on a full disk while space can be freed. Raises RetryableWriteError."""
@@ -326,21 +297,17 @@ class SqliteWriter:
         except (RetryableWriteError, RepairFailed):
             raise
         except BaseException as failure:
-            raise self._fail(failure) from failure
+            self._failure = failure
+            error_type = CommitHitCorruption if is_malformed(failure) else CommitFailed
+            raise error_type(
+                f"Commit failed in {self._directory.database}: {failure}. The write may or may not be on disk, and it "
+                "was not acknowledged. The node must restart and reload its state from disk."
+            ) from failure
 
     def _usable_connection(self) -> sqlite3.Connection:
         if self._connection is None or self._failure is not None:
             raise CommitFailed(f"Write rejected because an earlier commit failed: {self._failure}")
         return self._connection
-
-    def _fail(self, failure: BaseException) -> CommitFailed:
-        """Make all later writes fail, and return the error to raise."""
-        self._failure = failure
-        error_type = CommitHitCorruption if is_malformed(failure) else CommitFailed
-        return error_type(
-            f"Commit failed in {self._directory.database}: {failure}. The write may or may not be on disk, and it was "
-            "not acknowledged. The node must restart and reload its state from disk."
-        )
 
 
 def _run_despite_corrupt_rows(connection: sqlite3.Connection, transaction: Callable[[], object]) -> None:
@@ -354,7 +321,6 @@ def _run_despite_corrupt_rows(connection: sqlite3.Connection, transaction: Calla
     except sqlite3.DatabaseError as error:
         if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_CORRUPT_INDEX:
             raise
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
+        connection.rollback()
         connection.execute("REINDEX records_to_purge")
         transaction()

@@ -173,7 +173,7 @@ class MemoryEngine:
         self._last_write = asyncio.get_running_loop().create_task(self._commit(batch, self._last_write))
         await asyncio.shield(self._last_write)
 
-    async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         self._check_usable()
         corrupt = self.directory.corrupt_rows
         return {

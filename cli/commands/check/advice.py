@@ -15,9 +15,8 @@ from kvstore.api.addresses import without_user
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.check.other_replicas import OtherReplicas
 from kvstore.cluster.recovery import quarantine, scrubber
-from kvstore.storage.sqlite.checking.files import STATE_FILE_NAMES
 from kvstore.storage.sqlite.checking.findings import StoragePart
-from kvstore.storage.sqlite.data_directory import RESERVE_NAME
+from kvstore.storage.sqlite.data_directory import RESERVE_NAME, STATE_FILE_NAMES
 
 IN_PLACE_REPAIRS_MAX = 100
 """The most corrupt keys for which `kvstore check` advises letting the node repair them one by one.

@@ -17,8 +17,8 @@ from kvstore.cli.common.terminal.output import show_fields, wants_json
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.storage.engine import DataDirectoryLocked, DataDirectoryUnusable
 from kvstore.storage.shared_file.schema import is_shared_file as is_embedded
-from kvstore.storage.sqlite.checking.files import HEADER_BYTES, STATE_FILE_NAMES, is_data_directory, read_file
-from kvstore.storage.sqlite.data_directory import DATABASE_NAME
+from kvstore.storage.sqlite.checking.files import HEADER_BYTES, is_data_directory, read_file
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME, STATE_FILE_NAMES
 
 _PATH_ADVICE = "pass the directory that the node uses as --data"
 

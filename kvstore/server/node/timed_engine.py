@@ -33,9 +33,9 @@ class TimedEngine(SqliteEngine):
         self._recorder.end(wait, monotonic())
         self._commit_wait = None
 
-    async def load(self, keys: Sequence[bytes], *, values: bool = True) -> dict[bytes, ReplicaState | CorruptState]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """Load the stored states of the keys, and record how long that takes."""
-        return await self._timed(keys, super().load(keys, values=values))
+        return await self._timed(keys, super().load(keys))
 
     async def scan(
         self,

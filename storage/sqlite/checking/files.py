@@ -17,8 +17,11 @@ from kvstore.storage.sqlite.data_directory import (
     CORRUPT_MARKER,
     DATABASE_NAME,
     LOCK_NAME,
+    LOG_INDEX_NAME,
+    LOG_NAME,
     LOG_TRUNCATED_MARKER,
     RESERVE_NAME,
+    STATE_FILE_NAMES,
 )
 from kvstore.storage.sqlite.log_inspection import (
     INDEX_HEADER,
@@ -29,10 +32,6 @@ from kvstore.storage.sqlite.log_inspection import (
 from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
 from kvstore.storage.sqlite.rows import decode_text
 
-LOG_NAME = f"{DATABASE_NAME}-wal"
-LOG_INDEX_NAME = f"{DATABASE_NAME}-shm"
-STATE_FILE_NAMES = (DATABASE_NAME, LOG_NAME, LOG_INDEX_NAME, LOG_TRUNCATED_MARKER, CORRUPT_MARKER)
-"""The files that hold a node's state. A data directory without them is treated as new."""
 CACHE_BYTES = 32 << 20
 
 HEADER_BYTES = 100
@@ -73,10 +72,8 @@ def check_files(directory: Path) -> Iterator[CorruptionFinding]:
     """Yield the corruption that shows in the raw files, most of which SQLite would silently ignore. Raises OSError."""
     for name, part in ((CORRUPT_MARKER, StoragePart.FILE), (LOG_TRUNCATED_MARKER, StoragePart.LOG)):
         if (directory / name).exists():
-            yield CorruptionFinding(
-                part,
-                f"the node recorded corruption in the file {name}: {decode_text(read_file(directory / name, 500))}",
-            )
+            text = decode_text(read_file(directory / name, 500))
+            yield CorruptionFinding(part, f"the node recorded corruption in the file {name}: {text}")
     log = read_file(directory / LOG_NAME)
     if (reason := find_log_corruption(log)) is not None:
         yield CorruptionFinding(StoragePart.LOG, reason)
@@ -129,10 +126,8 @@ def open_read_only(directory: Path) -> Iterator[sqlite3.Connection]:
         # A temporary copy is deleted as soon as it is open, so that it disappears even if the process is killed.
         with ExitStack() as until_open:
             # SQLite deletes the log of a database that it considers empty.
-            if (
-                not may_hold_commits(read_file(directory / LOG_NAME, HEADER_BYTES))
-                or database.stat().st_size < HEADER_BYTES
-            ):
+            has_log = may_hold_commits(read_file(directory / LOG_NAME, HEADER_BYTES))
+            if not has_log or database.stat().st_size < HEADER_BYTES:
                 options = "immutable=1"
             elif (directory / LOG_INDEX_NAME).is_file():
                 options = "readonly_shm=1"  # SQLite builds the index in memory, but only if the index file exists.

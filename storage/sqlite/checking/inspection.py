@@ -26,8 +26,13 @@ from kvstore.storage.sqlite.checking.files import (
 )
 from kvstore.storage.sqlite.checking.findings import CorruptionFinding, StoragePart
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME, LOCK_NAME, RESERVE_NAME
-from kvstore.storage.sqlite.integrity import blob_checksum, directory_checksum, matches_checksum, metadata_checksum
-from kvstore.storage.sqlite.journals.journal_slots import CorruptJournalEntry
+from kvstore.storage.sqlite.integrity import (
+    ChecksumMismatch,
+    directory_checksum,
+    matches_checksum,
+    metadata_checksum,
+    verified_blobs,
+)
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
 from kvstore.storage.sqlite.legacy_indexes import LEGACY_INDEXES, for_legacy_indexes, has_legacy_indexes
@@ -133,6 +138,9 @@ class Inspection:
     def _add_finding(self, part: StoragePart, description: str) -> None:
         self.findings.append(CorruptionFinding(part, description))
 
+    def _add_mismatch(self, part: StoragePart, subject: str) -> None:
+        self._add_finding(part, f"{subject} does not match its checksum")
+
     def _check_header(self) -> None:
         database = self._directory / DATABASE_NAME
         version = read_pragma(self._connection, "user_version")
@@ -166,31 +174,20 @@ class Inspection:
             if matches_checksum(metadata_checksum, row):
                 self.metadata[row[0]] = row[1]
             else:
-                self._add_finding(
-                    StoragePart.METADATA, f"the metadata entry {row[0]!r:.64} does not match its checksum"
-                )
+                self._add_mismatch(StoragePart.METADATA, f"the metadata entry {row[0]!r:.64}")
         if not matches_checksum(directory_checksum, self._connection.execute(schema.SELECT_DIRECTORY).fetchone()):
-            self._add_finding(
-                StoragePart.METADATA, "the data directory's id or commit count does not match its checksum"
-            )
+            self._add_mismatch(StoragePart.METADATA, "the data directory's id or commit count")
 
     def _check_journal(self) -> None:
         try:
-            self._journalled, self._journalled_leaves = replay(self._journal_entries())
-        except (CorruptJournalEntry, TypeError):
-            self._add_finding(
-                StoragePart.JOURNAL, "an entry of the journal of recent writes does not match its checksum"
-            )
+            if self._version >= schema.SCHEMA_VERSION:
+                self._journalled, self._journalled_leaves = replay(read_slots(self._connection)[1])
+            elif self._version > schema.OLDEST_VERSION:
+                entries = verified_blobs(self._connection.execute(schema.SELECT_VERSION_3_JOURNAL))
+                self._journalled, self._journalled_leaves = replay(entries)
+        except (ChecksumMismatch, TypeError):
+            self._add_mismatch(StoragePart.JOURNAL, "an entry of the journal of recent writes")
         self.rows += len(self._journalled)
-
-    def _journal_entries(self) -> Iterator[tuple[int, bytes]]:
-        if self._version >= schema.SCHEMA_VERSION:
-            yield from read_slots(self._connection)[1]
-        elif self._version > schema.OLDEST_VERSION:
-            for row in self._connection.execute(schema.SELECT_VERSION_3_JOURNAL):
-                if not matches_checksum(blob_checksum, row):
-                    raise CorruptJournalEntry
-                yield row[:2]
 
     def _check_leaf_sums(self) -> None:
         sums = LeafSums()

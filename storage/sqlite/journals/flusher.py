@@ -28,15 +28,6 @@ The work that a bulk load leaves behind then does not slow down the listings and
 """
 IDLE_S = 0.02
 """A background flush commits transactions of its own only if nothing else was committed for this long."""
-JITTER_MIN = 0.6
-"""The lower bound of a per-node random factor that scales how often journalled writes are flushed to the table.
-
-All replicas of a key receive the same writes. Without jitter, they would flush and checkpoint at the same moment. With
-jitter, a majority keeps responding while one replica pauses for about 0.1 seconds.
-"""
-JITTER_MAX = 1.4
-"""The upper bound of a per-node random factor that scales how often journalled writes are flushed to the table."""
-
 Commit = Callable[[StorageBatch], Awaitable[None]]
 
 
@@ -51,15 +42,15 @@ class JournalFlusher:
             commit: Commits a batch as one transaction.
             commit_sequence: Returns the sequence number of the engine's last commit.
         """
-        self._journal = journal
+        self.journal = journal
         self._commit = commit
         self._commit_sequence = commit_sequence
         self._turn = asyncio.Lock()
         """Lets only one of the tasks that need a flush queue a transaction at a time."""
-        self._timer: asyncio.TimerHandle | None = None
-        self._last = journal.last
-        self._due_s = 0.0
-        """The time of the background flush, unless an entry after `_last` postpones it."""
+        self.timer: asyncio.TimerHandle | None = None
+        """The timer of the background flush, or None if the caller must start it for the next journal entry."""
+        self.last_entry_s = 0.0
+        """The event loop's time of the latest journal entry. Raising it postpones the background flush."""
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False
 
@@ -68,7 +59,7 @@ class JournalFlusher:
 
         An engine that is closing rejects ordinary commits, so it passes another `commit` function for its last flush.
         """
-        journal = self._journal
+        journal = self.journal
         last = journal.last
         journal.note_table_read()
         while journal.flushed_up_to < last and is_needed():
@@ -85,7 +76,7 @@ class JournalFlusher:
         On a busy node, flush() would delay every write until it is done. This method first lets those writes copy the
         rows, a few at a time. After `within_s` it commits transactions of its own at full speed.
         """
-        journal = self._journal
+        journal = self.journal
         last = journal.last
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + within_s
@@ -94,30 +85,30 @@ class JournalFlusher:
             await self._flush_while_idle()
         await self.flush(lambda: journal.flushed_up_to < last)
 
-    def schedule_idle_flush(self) -> None:
-        """Start a timer that flushes the journal unless a new entry arrives first. Call this after every commit."""
-        if self._is_stopped or self._journal.is_empty:
-            return
-        loop = asyncio.get_running_loop()
-        if self._timer is None or self._journal.last != self._last:
-            self._last = self._journal.last
-            after_s = FLUSH_AFTER_BULK_S if len(self._journal) >= BULK_KEYS else FLUSH_AFTER_S
-            self._due_s = loop.time() + after_s * self._journal.jitter
-        if self._timer is None:
-            self._timer = loop.call_at(self._due_s, self._flush_if_idle, self._due_s)
+    def start_idle_timer(self) -> None:
+        """Start the timer that flushes the journal once `last_entry_s` has not changed for a while."""
+        if not self._is_stopped:
+            loop = asyncio.get_running_loop()
+            self.last_entry_s = loop.time()
+            self.timer = loop.call_at(self._due_s, self._flush_if_idle, self._due_s)
 
     def stop(self) -> None:
         """Start no more background flushes. A flush that is already running ends when its next commit is rejected."""
         self._is_stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
+        if self.timer is not None:
+            self.timer.cancel()
+
+    @property
+    def _due_s(self) -> float:
+        after_s = FLUSH_AFTER_BULK_S if len(self.journal) >= BULK_KEYS else FLUSH_AFTER_S
+        return self.last_entry_s + after_s * self.journal.jitter
 
     def _flush_if_idle(self, due_s: float) -> None:
         loop = asyncio.get_running_loop()
         if self._due_s > due_s:
-            self._timer = loop.call_at(self._due_s, self._flush_if_idle, self._due_s)
+            self.timer = loop.call_at(self._due_s, self._flush_if_idle, self._due_s)
         else:
-            self._timer = None
+            self.timer = None
             self._task = loop.create_task(self._flush_in_background())
 
     async def _flush_in_background(self) -> None:
@@ -126,23 +117,15 @@ class JournalFlusher:
         If no writes arrive, this task commits empty batches to make progress. On a full disk it stops, and the
         remaining states stay in the journal.
         """
-        self._journal.request_flush()
+        self.journal.request_flush()
         with contextlib.suppress(StorageError):
-            while self._journal.is_flushing:
+            while self.journal.is_flushing:
                 await self._flush_while_idle()
 
     async def _flush_while_idle(self) -> None:
         """Wait briefly. If nothing was committed meanwhile, continue the current flush until something else is."""
         idle_at = self._commit_sequence()
         await asyncio.sleep(IDLE_S)
-        while self._journal.is_flushing and self._commit_sequence() == idle_at:
+        while self.journal.is_flushing and self._commit_sequence() == idle_at:
             await self._commit(StorageBatch())
             idle_at += 1
-
-
-def jitter_of(incarnation: str) -> float:
-    """Return a factor that makes each node flush its journal at different times than the other replicas do.
-
-    The factor is derived from the data directory's incarnation, and lies between JITTER_MIN and JITTER_MAX.
-    """
-    return JITTER_MIN + (JITTER_MAX - JITTER_MIN) * int(incarnation[:4], 16) / 0xFFFF

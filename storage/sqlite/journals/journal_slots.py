@@ -20,7 +20,7 @@ from zlib import crc32
 
 import msgspec
 
-from kvstore.storage.sqlite.integrity import blob_checksum
+from kvstore.storage.sqlite.integrity import ChecksumMismatch, blob_checksum
 
 OBSOLETE_MARKER_SLOT = 0
 """The id of the journal row that holds only an entry number. All journal entries up to that number are obsolete."""
@@ -44,10 +44,6 @@ class JournalSlot(msgspec.Struct, frozen=True, gc=False):
     """The size of this reusable journal row in bytes, including the zero padding after the entry that it holds."""
 
 
-class CorruptJournalEntry(Exception):
-    """The header or the content of a state journal entry does not match its checksum."""
-
-
 def pack_entry(number: int, content: bytes) -> bytes:
     """Encode a journal entry with its header and checksums, but without padding."""
     header = _HEADER.pack(number, len(content), blob_checksum(number, content))
@@ -55,19 +51,19 @@ def pack_entry(number: int, content: bytes) -> bytes:
 
 
 def entry_number(packed: bytes) -> int:
-    """Verify the header of a stored journal entry and return the entry's number. Raises CorruptJournalEntry."""
+    """Verify the header of a stored journal entry and return the entry's number. Raises ChecksumMismatch."""
     header = packed[: _HEADER.size]
     if len(packed) < _CONTENT_OFFSET or _HEADER_CHECKSUM.unpack_from(packed, _HEADER.size)[0] != crc32(header):
-        raise CorruptJournalEntry
+        raise ChecksumMismatch
     return int(_HEADER.unpack(header)[0])
 
 
 def entry_content(packed: bytes) -> bytes:
-    """Verify and return the content of a journal entry whose header has been verified. Raises CorruptJournalEntry."""
+    """Verify and return the content of a journal entry whose header has been verified. Raises ChecksumMismatch."""
     number, length, checksum = _HEADER.unpack_from(packed)
     content = packed[_CONTENT_OFFSET : _CONTENT_OFFSET + length]
     if len(content) != length or blob_checksum(number, content) != checksum:
-        raise CorruptJournalEntry
+        raise ChecksumMismatch
     return content
 
 

@@ -18,8 +18,9 @@ import struct
 from array import array
 from collections.abc import Iterator, Mapping
 
+from kvstore.storage.engine import StorageBatch
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.integrity import blob_checksum
+from kvstore.storage.sqlite.integrity import ChecksumMismatch, blob_checksum, verified_blobs
 
 FLUSH_AFTER_COMMITS = 512
 """The journal of changes to the hash tree's leaf checksums is merged into their table after this many commits.
@@ -59,10 +60,10 @@ class LeafSums:
         changes = dict(state_journal_changes)
         flushed_up_to = 0
         try:
-            for chunk, packed, checksum in connection.execute(schema.SELECT_TREES):
-                self._chunks[chunk] = array("Q", _CHUNK.unpack(_verify(chunk, packed, checksum)))
-            for sequence, packed, checksum in connection.execute(schema.SELECT_TREE_JOURNAL):
-                if _verify(sequence, packed, checksum):
+            for chunk, packed in verified_blobs(connection.execute(schema.SELECT_TREES)):
+                self._chunks[chunk] = array("Q", _CHUNK.unpack(packed))
+            for sequence, packed in verified_blobs(connection.execute(schema.SELECT_TREE_JOURNAL)):
+                if packed:
                     changes[sequence] = packed
                     self._journal_length += 1
                 else:
@@ -70,7 +71,7 @@ class LeafSums:
             for sequence in sorted(changes):
                 if sequence > flushed_up_to:
                     self._changed.update(_unpack_leaf_changes(changes[sequence]))
-        except (_ChecksumMismatch, struct.error):
+        except (ChecksumMismatch, struct.error):
             self.are_corrupt = True
             self._chunks.clear()
             self._changed.clear()
@@ -85,49 +86,46 @@ class LeafSums:
         return {leaf: total for leaf, total in (sums | self._changed).items() if total}
 
     def statements(
-        self, sequence: int, changes: Mapping[int, int], *, replaces_all: bool, in_state_journal: bool, flush: bool
+        self, sequence: int, batch: StorageBatch, *, in_state_journal: bool, flush: bool
     ) -> Iterator[schema.Statement]:
         """Yield the SQL statements that store one commit's changes to the hash tree's leaf checksums.
 
         Args:
             sequence: The commit's sequence number.
-            changes: The new sums, by leaf number.
-            replaces_all: True if `changes` replaces all stored leaves.
+            batch: The commit's batch, which has the new sums.
             in_state_journal: True if the commit's state journal entry already contains the changes.
             flush: True if the commit makes older state journal entries obsolete, so their changes must be saved.
         """
-        if replaces_all:
+        if batch.replaces_all_leaves:
             yield schema.CLEAR_TREES, ()
-            yield from _put_chunks(_apply_changes({}, changes))
+            yield from _put_chunks(_apply_changes({}, batch.leaves))
             yield from _reset_journal(sequence)
         elif not self.are_corrupt:
-            needs_journal_row = bool(changes) and not in_state_journal
+            needs_journal_row = bool(batch.leaves) and not in_state_journal
             if flush or (needs_journal_row and self._journal_length >= FLUSH_AFTER_COMMITS):
                 chunks = _apply_changes(self._chunks, self._changed)
                 self._chunks.update(chunks)  # Safe even after a rollback: these changes are already committed.
                 yield from _put_chunks(chunks)
                 yield from _reset_journal(sequence - 1)
             if needs_journal_row:
-                packed = pack_leaf_changes(changes)
+                packed = pack_leaf_changes(batch.leaves)
                 yield schema.ADD_TO_TREE_JOURNAL, (sequence, packed, blob_checksum(sequence, packed))
 
-    def on_committed(
-        self, changes: Mapping[int, int], *, replaces_all: bool, in_state_journal: bool, flush: bool
-    ) -> None:
+    def on_committed(self, batch: StorageBatch, *, in_state_journal: bool, flush: bool) -> None:
         """Update the in-memory copy of the hash tree's leaf checksums, after the transaction that stored them has
         committed.
         """
-        if replaces_all:
-            self._chunks = _apply_changes({}, changes)
+        if batch.replaces_all_leaves:
+            self._chunks = _apply_changes({}, batch.leaves)
             self._changed.clear()
             self._journal_length = 0
             self.are_corrupt = False
         elif not self.are_corrupt:
-            needs_journal_row = bool(changes) and not in_state_journal
+            needs_journal_row = bool(batch.leaves) and not in_state_journal
             if flush or (needs_journal_row and self._journal_length >= FLUSH_AFTER_COMMITS):
                 self._changed.clear()
                 self._journal_length = 0
-            self._changed.update(changes)
+            self._changed.update(batch.leaves)
             self._journal_length += needs_journal_row
 
 
@@ -144,19 +142,6 @@ def _reset_journal(sequence: int) -> Iterator[schema.Statement]:
     """
     yield schema.CLEAR_TREE_JOURNAL, ()
     yield schema.ADD_TO_TREE_JOURNAL, (sequence, b"", blob_checksum(sequence, b""))
-
-
-class _ChecksumMismatch(Exception):
-    """A stored row of hash tree leaves does not match its checksum."""
-
-
-def _verify(number: int, content: bytes, checksum: int) -> bytes:
-    try:
-        if blob_checksum(number, content) == checksum:
-            return content
-    except (TypeError, struct.error):
-        pass
-    raise _ChecksumMismatch
 
 
 def _unpack_leaf_changes(changes: bytes) -> Iterator[tuple[int, int]]:

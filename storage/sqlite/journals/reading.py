@@ -1,4 +1,4 @@
-"""Functions that read and replay the state journal. They raise CorruptJournalEntry, TypeError or sqlite3.Error."""
+"""Functions that read and replay the state journal. They raise ChecksumMismatch, TypeError or sqlite3.Error."""
 
 from __future__ import annotations
 

@@ -30,8 +30,9 @@ import msgspec
 from kvstore.storage.ballot import BALLOT_MAX
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.record import ReplicaState
-from kvstore.storage.sqlite.journals.journal_slots import JournalSlot, JournalSlots
+from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, JournalSlot, JournalSlots, pack_entry
 from kvstore.storage.sqlite.journals.leaf_sums import pack_leaf_changes
+from kvstore.storage.sqlite.schema import CLEAR_STATE_JOURNAL, WRITE_JOURNAL_ENTRY, Statement
 
 ROWS_MIN = 8
 """A transaction that changes fewer keys than this updates their rows directly. A journal entry would cost as much."""
@@ -74,6 +75,14 @@ FLUSH_ROWS_PER_STATE = 4
 This keeps small commits fast.
 """
 
+JITTER_MIN = 0.6
+"""The lower bound of a per-node random factor that scales how often journalled writes are flushed to the table.
+
+All replicas of a key receive the same writes. Without jitter, they would flush and checkpoint at the same moment. With
+jitter, a majority keeps responding while one replica pauses for about 0.1 seconds.
+"""
+JITTER_MAX = 1.4
+
 JournalEntry = list[tuple[bytes, ReplicaState | None]]
 """The (key, state) pairs in one journal entry. A state of None means that the table is up to date for that key."""
 _encode = msgspec.msgpack.Encoder().encode
@@ -103,22 +112,26 @@ class CommitPlan(msgspec.Struct, gc=False):
     """The encoded journal entry, or empty bytes if the transaction writes no entry."""
     direct: list[tuple[bytes, ReplicaState]]
     """The new key states that bypass the journal and are written directly to the records table, in key order."""
-    flushed: list[tuple[bytes, ReplicaState]]
+    flushed: list[tuple[bytes, ReplicaState]] = msgspec.field(default_factory=list)
     """The key states from earlier commits that this transaction copies from the journal to the records table.
 
     They are in key order, and no key occurs twice.
     """
-    flush_progress: int
+    flush_progress: int = 0
     """The number of keys that this transaction completes in the ongoing flush of the journal to the records table."""
-    obsolete_up_to: int
+    obsolete_up_to: int = 0
     """The number of the last journal entry that is no longer needed after this transaction.
 
     This is 0 unless the transaction finishes flushing the journal to the records table.
     """
-    clears_journal: bool
+    clears_journal: bool = False
     """True if the journal has no live entries after this transaction, so all its rows can be deleted."""
-    slot: JournalSlot | None
+    slot: JournalSlot | None = None
     """The journal row in which the entry is stored, or None if there is no entry."""
+    statements: list[Statement] = msgspec.field(default_factory=list)
+    """The SQL that changes the journal's own table."""
+    is_entry_only: bool = False
+    """True if the journal entry is all that the transaction writes."""
 
 
 class StateJournal:
@@ -163,7 +176,8 @@ class StateJournal:
         """A lower bound for the ballots promised in Paxos for the keys that are being flushed from the journal to the
         table.
         """
-        self._obsolete_up_to = 0
+        self.flushed_up_to = 0
+        """The number of the last journal entry whose states are all in the records table."""
         self._small_commits = 0
         self.is_write_blocked = False
         """True if the last transaction was rolled back, usually on a full disk.
@@ -177,25 +191,15 @@ class StateJournal:
     @property
     def is_empty(self) -> bool:
         """True if the records table is up to date and the journal has no live entries on disk."""
-        return not self._active and not self._flushing and self._obsolete_up_to == self.last
-
-    @property
-    def flushed_up_to(self) -> int:
-        """The number of the last journal entry whose states are all in the records table."""
-        return self._obsolete_up_to
+        return not self._active and not self._flushing and self.flushed_up_to == self.last
 
     @property
     def is_flushing(self) -> bool:
         """True while journalled states are being written to the records table."""
         return bool(self._flush_boundary)
 
-    def get(self, key: bytes) -> ReplicaState | None:
-        """Return a key's journalled state, which overrides its row, or None if the key is not in the journal."""
-        state = self._active.get(key)
-        return state if state is not None else self._flushing.get(key)
-
     def get_many(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState]:
-        """Return the journalled states of those keys that are in the journal."""
+        """Return the journalled states of those keys that are in the journal. They override the keys' rows."""
         active = self._active
         flushing = self._flushing
         return {key: active.get(key) or flushing[key] for key in keys if key in active or key in flushing}
@@ -266,7 +270,7 @@ class StateJournal:
             superseded = [key for key in (*direct, *batch.drop) if self._has(key)]
             encoded = _encode_entry(journalled, superseded, leaves) or b""
         rows = sorted(direct.items(), key=_key_of) if direct else []
-        plan = CommitPlan(sequence, journalled, superseded, encoded, rows, [], 0, 0, False, None)
+        plan = CommitPlan(sequence, journalled, superseded, encoded, rows)
         if self._flush_boundary and not self.is_write_blocked:
             step = self._flush_step(len(batch.states))
             keys = self._flush_keys[self._flush_position : self._flush_position + step]
@@ -277,7 +281,15 @@ class StateJournal:
                 plan.obsolete_up_to = self._flush_boundary
                 plan.clears_journal = self._flush_boundary == self.last and not encoded
         if encoded:
-            plan.slot = self._slots.allocate(len(encoded))
+            plan.slot = slot = self._slots.allocate(len(encoded))
+            entry = pack_entry(sequence, encoded).ljust(slot.size, b"\0")
+            plan.statements.append((WRITE_JOURNAL_ENTRY, (slot.row, entry)))
+        if plan.clears_journal:
+            plan.statements.append((CLEAR_STATE_JOURNAL, ()))
+        elif plan.obsolete_up_to:
+            plan.statements.append((WRITE_JOURNAL_ENTRY, (OBSOLETE_MARKER_SLOT, pack_entry(plan.obsolete_up_to, b""))))
+        elif encoded and not rows and not plan.flushed:
+            plan.is_entry_only = batch == StorageBatch(batch.states, leaves=batch.leaves)
         return plan
 
     def _flush_step(self, new_states: int) -> int:
@@ -318,7 +330,7 @@ class StateJournal:
             self._flushing.pop(key, None)
         self._flush_position += plan.flush_progress
         if plan.obsolete_up_to:
-            self._obsolete_up_to = plan.obsolete_up_to
+            self.flushed_up_to = plan.obsolete_up_to
             self._flush_boundary = 0
             if plan.clears_journal:
                 self._slots = JournalSlots()
@@ -330,6 +342,14 @@ class StateJournal:
 
     def _has(self, key: bytes) -> bool:
         return key in self._active or key in self._flushing
+
+
+def jitter_of(incarnation: str) -> float:
+    """Return a factor that makes each node flush its journal at different times than the other replicas do.
+
+    The factor is derived from the data directory's incarnation, and lies between JITTER_MIN and JITTER_MAX.
+    """
+    return JITTER_MIN + (JITTER_MAX - JITTER_MIN) * int(incarnation[:4], 16) / 0xFFFF
 
 
 def _split_states(

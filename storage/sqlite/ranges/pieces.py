@@ -73,6 +73,21 @@ class Piece(NamedTuple):
         live_rows = sum(live for _, _, live, _ in self.block.summaries.values())
         return live_rows == self.block.scanned and self.first_expiry_ms == UNLIMITED
 
+    def plus(self, other: Piece) -> Piece:
+        """Return the piece that has the rows of both pieces."""
+        block = RangeBlock()
+        block.extend(self.block)
+        block.extend(other.block)
+        return Piece(
+            block,
+            min(filter(None, (self.first_key, other.first_key)), default=None),
+            max(filter(None, (self.last_key, other.last_key)), default=None),
+            min(self.first_expiry_ms, other.first_expiry_ms),
+            max(self.last_expiry_ms, other.last_expiry_ms),
+            min(self.oldest_dead, other.oldest_dead),
+            max(self.newest, other.newest),
+        )
+
 
 async def key_at(fetch: Fetch, keys: KeyRange, offset: int) -> bytes | None:
     """Return the key of the row at position `offset` in the range, or None. This reads only the index of keys."""
@@ -213,15 +228,9 @@ def _piece_of(groups: Sequence[SqlRow], keys: KeyRange, query: RangeQuery) -> Pi
     except (ValueError, TypeError, struct.error, msgspec.DecodeError) as error:
         raise _corrupt_range(keys) from error
     block.rows.sort(key=key_of, reverse=keys.reverse)  # SQLite does not promise the order of an aggregate's input.
-    return Piece(
-        block,
-        min(bounds, default=None),
-        max(bounds, default=None),
-        first_expiry_ms,
-        last_expiry_ms,
-        oldest_dead,
-        newest,
-    )
+    first_key = min(bounds, default=None)
+    last_key = max(bounds, default=None)
+    return Piece(block, first_key, last_key, first_expiry_ms, last_expiry_ms, oldest_dead, newest)
 
 
 def _conditions(wants_fenced_keys: bool) -> tuple[str, str]:

@@ -10,13 +10,12 @@ valid as the load goes on, and this module splits those that have grown too long
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
 from kvstore.storage.engine import StorageError
 from kvstore.storage.ranges import END_OF_KEYS, UNLIMITED, KeyRange, RangeBlock, RangeQuery
-from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.ranges.pieces import Fetch, key_at
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 
@@ -82,18 +81,12 @@ class SummaryPreparer:
         """The number of writes since the last pause at which their whole range is summarized next."""
         self._task: asyncio.Task[None] | None = None
 
-    def note(self, states: Mapping[bytes, ReplicaState]) -> None:
-        """Take note of committed key states. Internal keys, which begin with a NUL byte, are ignored."""
-        keys = [
-            key
-            for key, state in states.items()
-            if (record := state.record) is not None and (record.value is None or record.expires_at_ms) and key[0]
-        ]
-        if keys:
-            for writes in (self._recent, self._since_quiet):
-                writes.add(len(keys), min(keys), max(keys))
-            if self._task is None and self._since_quiet.count >= KEYS_MIN:
-                self._task = asyncio.get_running_loop().create_task(self._run())
+    def note(self, keys: list[bytes]) -> None:
+        """Take note of keys that a commit has deleted or given a TTL. The list must not be empty."""
+        for writes in (self._recent, self._since_quiet):
+            writes.add(len(keys), min(keys), max(keys))
+        if self._task is None and self._since_quiet.count >= KEYS_MIN:
+            self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def refresh_updated(self) -> None:
         """Read the summaries again that have been updated for longest, so that none hides a lost row for ever."""

@@ -29,6 +29,7 @@ UPDATED_FRACTION_MAX = 0.25
 
 Updating a summary costs more for each row than reading it again, so further updates would not pay for themselves.
 """
+_start_of = attrgetter("start")
 _first_update_of = attrgetter("first_update")
 
 
@@ -76,20 +77,19 @@ class SummaryCache:
     """A sorted list of disjoint key ranges with their summaries."""
 
     def __init__(self) -> None:
-        self._starts: list[bytes] = []
-        self._intervals: list[Interval] = []
+        self.intervals: list[Interval] = []
         self._summaries = 0
         self._updates = 0
 
     def first_in(self, keys: KeyRange) -> Interval | None:
         """Return the first cached range that overlaps `keys`, in the direction of `keys`."""
         overlapping = self._overlapping(keys)
-        return self._intervals[overlapping[-1 if keys.reverse else 0]] if overlapping else None
+        return self.intervals[overlapping[-1 if keys.reverse else 0]] if overlapping else None
 
     def between(self, first_key: bytes, last_key: bytes) -> list[Interval]:
         """Return the cached ranges that overlap the keys from `first_key` through `last_key`, in key order."""
         overlapping = self._overlapping(KeyRange(first_key, last_key + b"\0"))
-        return self._intervals[overlapping.start : overlapping.stop]
+        return self.intervals[overlapping.start : overlapping.stop]
 
     def reserve(self, keys: KeyRange, query: RangeQuery) -> Interval | None:
         """Start to watch a range for changes, before it is read. The caller must pass the result to store().
@@ -100,16 +100,15 @@ class SummaryCache:
         if self._summaries >= SUMMARIES_MAX:
             self.clear()
         for position in reversed(self._overlapping(keys)):
-            if self._intervals[position].first_update:
+            if self.intervals[position].first_update:
                 self._remove(position)
         if overlapping := self._overlapping(keys):
-            other = self._intervals[overlapping.start]
+            other = self.intervals[overlapping.start]
             if (other.start, other.end) != (keys.start, keys.end) or other.piece is None:
                 return None
             self._remove(overlapping.start)
         interval = Interval(keys.start, keys.end, query.slices, query.watermarks, query.dead_until_ms)
-        self._starts.insert(overlapping.start, keys.start)
-        self._intervals.insert(overlapping.start, interval)
+        self.intervals.insert(overlapping.start, interval)
         self._summaries += query.slices
         return interval
 
@@ -119,8 +118,8 @@ class SummaryCache:
         The range may be merged with the one that was read before it, in the direction that `reverse` gives.
         """
         interval.is_read.set()
-        position = bisect_left(self._starts, interval.start)
-        if position < len(self._intervals) and self._intervals[position] is interval:
+        position = bisect_left(self.intervals, interval.start, key=_start_of)
+        if position < len(self.intervals) and self.intervals[position] is interval:
             if piece is None or piece.block.undecided:
                 self._remove(position)
                 return
@@ -133,26 +132,20 @@ class SummaryCache:
 
         The consumer of a queue adds a few tombstones at a time, and would otherwise fill the cache with tiny ranges.
         """
-        if not 0 <= position < len(self._intervals) - 1:
+        if not 0 <= position < len(self.intervals) - 1:
             return False
-        lower, upper = self._intervals[position : position + 2]
+        lower, upper = self.intervals[position : position + 2]
         if lower.end != upper.start or lower.slices != upper.slices or lower.piece is None or upper.piece is None:
             return False
-        pieces = (lower.piece, upper.piece)
-        oldest_dead = min(piece.oldest_dead for piece in pieces)
-        rows = sum(piece.block.scanned for piece in pieces)
-        if not all(piece.is_dead for piece in pieces) or (rows > JOINED_ROWS_MAX and all(p.last_key for p in pieces)):
+        if not lower.piece.is_dead or not upper.piece.is_dead:
             return False
-        if lower.watermarks != upper.watermarks and oldest_dead <= max((0, *lower.watermarks, *upper.watermarks)):
+        joined = lower.piece.plus(upper.piece)
+        if joined.block.scanned > JOINED_ROWS_MAX and lower.piece.last_key and upper.piece.last_key:
             return False
-        block = RangeBlock()
-        for piece in pieces:
-            block.extend(piece.block)
-        first_key = lower.piece.first_key or upper.piece.first_key
-        last_key = upper.piece.last_key or lower.piece.last_key
-        last_expiry_ms = max(piece.last_expiry_ms for piece in pieces)
-        newest = max(piece.newest for piece in pieces)
-        lower.piece = Piece(block, first_key, last_key, UNLIMITED, last_expiry_ms, oldest_dead, newest)
+        highest_watermark = max((0, *lower.watermarks, *upper.watermarks))
+        if lower.watermarks != upper.watermarks and joined.oldest_dead <= highest_watermark:
+            return False
+        lower.piece = joined._replace(first_expiry_ms=UNLIMITED)
         lower.end = upper.end
         lower.dead_until_ms = max(lower.dead_until_ms, upper.dead_until_ms)
         lower.first_update = lower.first_update or upper.first_update
@@ -166,15 +159,13 @@ class SummaryCache:
         A range of dead rows stays. Its digest still names deletions that this replica has accepted, and it keeps
         matching the digests of the other replicas while each purges at its own pace.
         """
-        starts = self._starts
-        intervals = self._intervals
-        for key in keys if intervals else ():
-            if (following := bisect_right(starts, key)) and key < intervals[following - 1].end:
-                interval = intervals[following - 1]
+        for key in keys:
+            position = bisect_right(self.intervals, key, key=_start_of) - 1
+            if position >= 0 and key < (interval := self.intervals[position]).end:
                 if interval.has_purged_rows or (interval.piece is not None and interval.piece.is_dead):
                     interval.has_purged_rows = True
                 else:
-                    self._remove(following - 1)
+                    self._remove(position)
 
     def update(self, interval: Interval, piece: Piece, writes: int) -> None:
         """Replace the summary of a cached range after `writes` of its rows have been written."""
@@ -185,23 +176,21 @@ class SummaryCache:
 
     def updated(self) -> list[Interval]:
         """Return the ranges whose summaries have been updated since they were read, the earliest update first."""
-        return sorted(filter(_first_update_of, self._intervals), key=_first_update_of)
+        return sorted(filter(_first_update_of, self.intervals), key=_first_update_of)
 
     def remove(self, interval: Interval) -> None:
-        self._remove(bisect_left(self._starts, interval.start))
+        self._remove(bisect_left(self.intervals, interval.start, key=_start_of))
 
     def clear(self) -> None:
-        self._starts.clear()
-        self._intervals.clear()
+        self.intervals.clear()
         self._summaries = 0
 
     def _overlapping(self, keys: KeyRange) -> range:
         """Return the positions of the ranges that overlap `keys`. An empty result starts where `keys` would belong."""
-        first = bisect_right(self._starts, keys.start)
-        if first and self._intervals[first - 1].end > keys.start:
+        first = bisect_right(self.intervals, keys.start, key=_start_of)
+        if first and self.intervals[first - 1].end > keys.start:
             first -= 1
-        return range(first, bisect_left(self._starts, keys.end))
+        return range(first, bisect_left(self.intervals, keys.end, key=_start_of))
 
     def _remove(self, position: int) -> None:
-        del self._starts[position]
-        self._summaries -= self._intervals.pop(position).slices
+        self._summaries -= self.intervals.pop(position).slices

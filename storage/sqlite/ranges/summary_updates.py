@@ -2,6 +2,8 @@
 
 A digest is a sum, so a write can subtract the old row and add the new one. Without that, a few hundred scattered writes
 would make a count or a listing read a million rows again. Rows outside the cached ranges cost nothing here.
+
+A transaction takes three steps: plan_changes(), read_old_rows() and apply_commit().
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.keyspace import HASH_BITS, hashes_of
 from kvstore.storage.ranges import DIGEST_PRIMES, EMPTY_SUMMARY, UNLIMITED, RangeBlock
 from kvstore.storage.record import INTENT_TYPE, ReplicaState
+from kvstore.storage.sqlite.journals.state_journal import CommitPlan
 from kvstore.storage.sqlite.ranges.pieces import HAS_VALUE, IS_TOMBSTONE, Piece
 from kvstore.storage.sqlite.ranges.summary_cache import Interval, SummaryCache
 from kvstore.storage.sqlite.rows import SqlRow
@@ -39,7 +42,7 @@ _ballot_of = itemgetter(1)
 
 
 @dataclass(slots=True)
-class _Change:
+class SummaryChange:
     """The rows that one transaction writes in one cached range."""
 
     interval: Interval
@@ -49,53 +52,53 @@ class _Change:
     old_rows: list[_Row] = field(default_factory=list)
 
 
-class SummaryUpdate:
-    """Applies one transaction to the summary cache, in three steps: the constructor, read_old_rows() and finish()."""
+def plan_changes(summaries: SummaryCache, plan: CommitPlan) -> list[SummaryChange]:
+    """Choose the summaries that a transaction updates. The others in which it writes a row will be removed."""
+    return [
+        SummaryChange(interval, interval.piece, writes)
+        for interval, writes in _writes_by_interval(summaries, plan)
+        if interval.piece is not None and interval.is_worth_updating(len(writes))
+    ]
 
-    def __init__(self, summaries: SummaryCache, flushed: Writes, direct: Writes) -> None:
-        """Choose the summaries to update. A key in both lists gets the state in `direct`."""
-        self._summaries = summaries
-        self._writes = sorted(dict([*flushed, *direct]).items()) if flushed and direct else flushed or direct
-        self._changes = [
-            _Change(interval, interval.piece, writes)
-            for interval, writes in self._writes_by_interval()
-            if interval.piece is not None and interval.is_worth_updating(len(writes))
-        ]
 
-    def read_old_rows(self, fetch: Callable[[str, Sequence[Any]], list[SqlRow]]) -> None:
-        """Read the rows that the transaction replaces. Call this in the writer thread, just before the transaction."""
-        keys = [key for change in self._changes for key, _ in change.writes]
-        change_of_key = [change for change in self._changes for _ in change.writes]
-        try:
-            for start in range(0, len(keys), KEYS_PER_QUERY[-1]):
-                chunk = keys[start : start + KEYS_PER_QUERY[-1]]
-                size = next(size for size in KEYS_PER_QUERY if size >= len(chunk))
-                ((joined,),) = fetch(_old_rows_sql(size), [*chunk, *[None] * (size - len(chunk))])
-                for position, key_hash, ballot, expiry_ms in _decode_old_rows(f"[{joined or ''}]"):
-                    change_of_key[start + position].old_rows.append((key_hash, ballot, expiry_ms))
-        except sqlite3.Error:
-            self._changes = []  # The summaries are removed instead. The transaction reports its own errors.
+def read_old_rows(changes: list[SummaryChange], fetch: Callable[[str, Sequence[Any]], list[SqlRow]]) -> None:
+    """Add the rows that the transaction replaces to `changes`. Call this in the writer thread, just before it runs."""
+    keys = [key for change in changes for key, _ in change.writes]
+    change_of_key = [change for change in changes for _ in change.writes]
+    try:
+        for start in range(0, len(keys), KEYS_PER_QUERY[-1]):
+            chunk = keys[start : start + KEYS_PER_QUERY[-1]]
+            size = next(size for size in KEYS_PER_QUERY if size >= len(chunk))
+            ((joined,),) = fetch(_old_rows_sql(size), [*chunk, *[None] * (size - len(chunk))])
+            for position, key_hash, ballot, expiry_ms in _decode_old_rows(f"[{joined or ''}]"):
+                change_of_key[start + position].old_rows.append((key_hash, ballot, expiry_ms))
+    except sqlite3.Error:
+        changes.clear()  # The summaries are removed instead. The transaction reports its own errors.
 
-    def finish(self) -> None:
-        """After the commit, update or remove the summary of each range in which a row was written."""
-        changes = {change.interval: change for change in self._changes}
-        for interval, writes in self._writes_by_interval():
-            change = changes.get(interval)
-            # A summary that was cached during the transaction may or may not include the new rows.
-            piece = _updated_piece(change) if change is not None and change.piece is interval.piece else None
-            if piece is None:
-                self._summaries.remove(interval)
-            else:
-                self._summaries.update(interval, piece, len(writes))
 
-    def _writes_by_interval(self) -> list[tuple[Interval, Writes]]:
-        writes = self._writes
-        found = []
-        for interval in self._summaries.between(writes[0][0], writes[-1][0]) if writes else ():
-            first = bisect_left(writes, interval.start, key=_key_of)
-            if first < len(writes) and writes[first][0] < interval.end:
-                found.append((interval, writes[first : bisect_left(writes, interval.end, first, key=_key_of)]))
-        return found
+def apply_commit(summaries: SummaryCache, plan: CommitPlan, changes: list[SummaryChange]) -> None:
+    """After the commit, update or remove the summary of each range in which a row was written."""
+    by_interval = {change.interval: change for change in changes}
+    for interval, writes in _writes_by_interval(summaries, plan):
+        change = by_interval.get(interval)
+        # A summary that was cached during the transaction may or may not include the new rows.
+        piece = _updated_piece(change) if change is not None and change.piece is interval.piece else None
+        if piece is None:
+            summaries.remove(interval)
+        else:
+            summaries.update(interval, piece, len(writes))
+
+
+def _writes_by_interval(summaries: SummaryCache, plan: CommitPlan) -> list[tuple[Interval, Writes]]:
+    """Group a transaction's rows by cached range. A key that is both flushed and written gets the written state."""
+    flushed, direct = plan.flushed, plan.direct
+    writes = sorted(dict([*flushed, *direct]).items()) if flushed and direct else flushed or direct
+    found: list[tuple[Interval, Writes]] = []
+    for interval in summaries.between(writes[0][0], writes[-1][0]) if writes else ():
+        first = bisect_left(writes, interval.start, key=_key_of)
+        if first < len(writes) and writes[first][0] < interval.end:
+            found.append((interval, writes[first : bisect_left(writes, interval.end, first, key=_key_of)]))
+    return found
 
 
 @cache
@@ -121,7 +124,7 @@ def _new_rows(writes: Writes) -> list[_Row]:
     return rows
 
 
-def _updated_piece(change: _Change) -> Piece | None:
+def _updated_piece(change: SummaryChange) -> Piece | None:
     """Return the summary after a change, or None if the range must be read again."""
     piece = change.piece
     removed = _summarize(change.old_rows, change.interval)
@@ -130,25 +133,14 @@ def _updated_piece(change: _Change) -> Piece | None:
         return None
     if added.last_expiry_ms < removed.last_expiry_ms == piece.last_expiry_ms:
         return None  # The summary would stay unusable until the expiry time of a value that no longer exists.
-    block = RangeBlock(scanned=-removed.block.scanned)
-    block.extend(piece.block)
-    block.extend(added.block)
+    updated = piece.plus(added._replace(first_key=change.writes[0][0], last_key=change.writes[-1][0]))
+    updated.block.scanned -= removed.block.scanned
     for number, summary in removed.block.summaries.items():
         _, _, live, _ = summary
         if live > piece.block.summaries.get(number, EMPTY_SUMMARY)[2]:
             return None  # A replaced row has become corrupt since the summary was read.
-        block.add_summary(number, (-term for term in summary))
-    first_key = change.writes[0][0]
-    last_key = change.writes[-1][0]
-    return Piece(
-        block,
-        min(first_key, piece.first_key or first_key),
-        max(last_key, piece.last_key or last_key),
-        min(piece.first_expiry_ms, added.first_expiry_ms),
-        max(piece.last_expiry_ms, added.last_expiry_ms),
-        min(piece.oldest_dead, added.oldest_dead),
-        max(piece.newest, added.newest),
-    )
+        updated.block.add_summary(number, (-term for term in summary))
+    return updated
 
 
 def _summarize(rows: Sequence[_Row], interval: Interval) -> Piece | None:

@@ -29,7 +29,6 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.integrity import blob_checksum
 from kvstore.storage.sqlite.journals import leaf_sums, state_journal
-from kvstore.storage.sqlite.journals.flusher import JITTER_MAX, JITTER_MIN
 from kvstore.storage.sqlite.journals.journal_slots import (
     OBSOLETE_MARKER_SLOT,
     JournalSlot,
@@ -39,6 +38,8 @@ from kvstore.storage.sqlite.journals.journal_slots import (
     pack_entry,
 )
 from kvstore.storage.sqlite.journals.state_journal import (
+    JITTER_MAX,
+    JITTER_MIN,
     ROWS_MIN,
     VALUE_BYTES_MAX,
     CommitPlan,
@@ -144,10 +145,10 @@ def test_last_committed_state_is_found_after_any_sequence_of_steps(history: list
                     expected.pop(key, None)
             assert {**disk.table, **disk.journalled()} == expected, "a restart would load the wrong states"
             for key in {*expected, *disk.table}:
-                assert (journal.get(key) or disk.table.get(key)) == expected.get(key), (
+                assert (journal.get_many([key]).get(key) or disk.table.get(key)) == expected.get(key), (
                     "a load would return the wrong state"
                 )
-                if (state := journal.get(key)) is not None:
+                if (state := journal.get_many([key]).get(key)) is not None:
                     assert journal.may_promise_up_to(state.promised), "a purge would miss this promise"
         for _ in range(2):
             journal.request_flush()
