@@ -154,7 +154,7 @@ def never_read_back(context: Any, record: Record | None) -> bool:
 def hide_expired_value(self: _ReadRun, result: Any) -> None:
     """Hide an expired value from the reader without committing its deletion."""
     if isinstance(result, Agreed):
-        result = Agreed(self._reader.visible_record(self._request.key, result.record), result.node_ids)
+        result = Agreed(self.reader.visible_record(self.request.key, result.record), result.node_ids)
     _original_on_result(self, result)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from typing import assert_never
 
@@ -17,9 +18,9 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.driver import ProtocolDriver, Submit
 from kvstore.cluster.coordination.expiry import is_expired, needs_read_back, new_read_back
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
-from kvstore.cluster.coordination.reading.read_repair import ReadRepair
+from kvstore.cluster.coordination.reading.read_repair import repair_replicas
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
@@ -120,8 +121,8 @@ class KeyReader:
             # During rebalancing, prefer nodes in both replica sets. Nodes that may not have the key yet come last.
             sets = topology.replica_sets[partition]
             alive = tuple(sorted(alive, key=lambda node_id: [node_id not in replica_set for replica_set in sets]))
-        read = _ReadRun(self, topology, request, node_ids, alive, on_outcome)
-        read.waits = waits
+        deadline_s = self.context.clock.monotonic_s() + request.timeout_s
+        read = _ReadRun(self, topology, request, node_ids, alive, deadline_s, waits, on_outcome)
         two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
         if request.level is Level.STRONG and two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
@@ -158,7 +159,7 @@ class KeyReader:
         self, node_id: int, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]
     ) -> None:
         read = ReadRecord(request.key, value=True, allows_unverified=True)
-        reply = (await broadcast(self.context.transport, {node_id: read}, request.timeout_s)).get(node_id)
+        reply = await send_request(self.context.transport, node_id, read, request.timeout_s)
         if isinstance(reply, RecordReply):
             self.context.ballots.absorb(NONE if reply.record is None else reply.record.ballot)
             names = self._topology().names((node_id,))
@@ -234,59 +235,39 @@ class KeyReader:
         return (own_id, *others) if own_id in node_ids and is_readable(own_id) else tuple(others)
 
 
+@dataclass(slots=True, eq=False)
 class _ReadRun:
     """One read of a key that has to wait for replies from replicas."""
 
-    __slots__ = (
-        "_alive",
-        "_node_ids",
-        "_on_outcome",
-        "_read",
-        "_reader",
-        "_request",
-        "_topology",
-        "deadline_s",
-        "waits",
-    )
+    reader: KeyReader
+    topology: Topology
+    request: ReadRequest
+    node_ids: tuple[int, ...]
+    alive: tuple[int, ...]
+    """The readable replicas among `node_ids`, in the order in which they are asked."""
+    deadline_s: float
     waits: bool
-
-    def __init__(
-        self,
-        reader: KeyReader,
-        topology: Topology,
-        request: ReadRequest,
-        node_ids: tuple[int, ...],
-        alive: tuple[int, ...],
-        on_outcome: Callable[[ReadOutcome], None],
-    ) -> None:
-        self._reader = reader
-        self._topology = topology
-        self._request = request
-        self._node_ids = node_ids
-        self._on_outcome = on_outcome
-        self.deadline_s = reader.context.clock.monotonic_s() + request.timeout_s
-        self._alive = alive
+    on_outcome: Callable[[ReadOutcome], None]
+    _read: StrongRead | WeakRead = field(init=False)
 
     def agreed(self, record: Record | None, other: int) -> None:
         """Complete the read with a record that this node and the node `other`, together a majority, both hold."""
-        reader = self._reader
         if record is not None:
-            reader.context.ballots.absorb(record.ballot)
-        call_safely(self._on_outcome, ReadOk(record, 2, self._topology.names((reader.own_id, other))))
+            self.reader.context.ballots.absorb(record.ballot)
+        call_safely(self.on_outcome, ReadOk(record, 2, self.topology.names((self.reader.own_id, other))))
 
     def start(self) -> None:
         """Send this read's own requests to the replicas, without batching it with other reads."""
-        reader = self._reader
-        topology = self._topology
-        request = self._request
-        alive = self._alive
+        reader = self.reader
+        topology = self.topology
+        request = self.request
+        alive = self.alive
         key = request.key
         needed = request.needed
         votes = topology.votes_of(request.key)
         first = alive[:needed]
         while votes(first) < needed:
             first = alive[: len(first) + 1]
-        self._read: StrongRead | WeakRead
         if request.level is Level.STRONG:
             self._read = StrongRead(key, majority=topology.majority, needed=needed, first=first, votes=votes)
         else:
@@ -294,34 +275,30 @@ class _ReadRun:
             self._read = WeakRead(key, needed=needed, first=targets, votes=votes)
         steps = self._read.run()
         ProtocolDriver(
-            reader.context, key, steps, self._node_ids, self.deadline_s, self._on_result, self._on_timeout, topology
+            reader.context, key, steps, self.node_ids, self.deadline_s, self._on_result, self._on_timeout, topology
         ).start()
 
     def _on_result(self, result: Agreed | NewestRecord | NeedsReadBack) -> None:
-        context = self._reader.context
+        context = self.reader.context
         if isinstance(result, NeedsReadBack) and not self.waits:
-            call_safely(self._on_outcome, BUSY)
+            call_safely(self.on_outcome, BUSY)
             return
-        if isinstance(result, NeedsReadBack) or (
-            isinstance(result, Agreed) and self.waits and needs_read_back(context, result.record)
-        ):
+        needs_commit = isinstance(result, Agreed) and self.waits and needs_read_back(context, result.record)
+        if isinstance(result, NeedsReadBack) or needs_commit:
             change = new_read_back(context)
-            majority = self._topology.majority
-            context.submit(self._request.key, change, majority, self.deadline_s, self._on_read_back)
+            context.submit(self.request.key, change, self.topology.majority, self.deadline_s, self._on_read_back)
             return
-        names = self._topology.names(result.node_ids)
+        names = self.topology.names(result.node_ids)
         if result.record is not None:  # A client's next write through this node must be ordered after what it read.
             context.ballots.absorb(result.record.ballot)
         if isinstance(result, NewestRecord):
             remaining_s = self.deadline_s - context.clock.monotonic_s()
-            call_safely(
-                self._reader.finish_weak_read, self._request, result.record, names, remaining_s, self._on_outcome
-            )
+            call_safely(self.reader.finish_weak_read, self.request, result.record, names, remaining_s, self.on_outcome)
         elif isinstance(result, Agreed):
-            call_safely(self._on_outcome, ReadOk(result.record, len(names), names))
+            call_safely(self.on_outcome, ReadOk(result.record, len(names), names))
         else:
             assert_never(result)
-        ReadRepair(context, self._topology, self._request.key).begin(result.record, self._read.held)
+        repair_replicas(context, self.topology, self.request.key, result.record, self._read.held)
 
     def _on_read_back(self, outcome: ChangeOutcome) -> None:
         """Complete a strong read with the record that the key's primary committed for it, or report the failure.
@@ -330,15 +307,15 @@ class _ReadRun:
         """
         # A primary of an older release returns an intent instead of waiting until the intent is resolved.
         if isinstance(outcome, ReadBackResult) and not is_intent(outcome.record):
-            names = tuple(sorted({*outcome.replicas, *self._topology.names(self._read.held)}))
-            call_safely(self._on_outcome, ReadOk(outcome.record, len(names), names))
+            names = tuple(sorted({*outcome.replicas, *self.topology.names(self._read.held)}))
+            call_safely(self.on_outcome, ReadOk(outcome.record, len(names), names))
         elif isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
-            call_safely(self._on_outcome, outcome)
+            call_safely(self.on_outcome, outcome)
         elif isinstance(outcome, ReadBackResult | Unknown | LoggedResult):
             self._on_timeout()
         else:
             assert_never(outcome)
 
     def _on_timeout(self) -> None:
-        replied = self._topology.names(self._read.held)
-        call_safely(self._on_outcome, TimedOut(self._request.needed, len(replied), replied))
+        replied = self.topology.names(self._read.held)
+        call_safely(self.on_outcome, TimedOut(self.request.needed, len(replied), replied))

@@ -16,7 +16,7 @@ internal keys unless its prefix begins with NUL.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -165,7 +165,7 @@ class KeyLister:
                 read.page.wants_rows = True  # Only a block with rows can be cut short.
             else:
                 _leave_undecided(block, query.keys, deferred)
-                failure = await self._decide(block, query.keys, read.request, read.deadline_s)
+                failure = await self._decide(read, block, query.keys)
                 return block if failure is None else failure
 
     async def snapshot_block(
@@ -183,20 +183,16 @@ class KeyLister:
         for chunk in in_chunks(sorted(sizes), sizes, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
             if self._context.clock.monotonic_s() >= deadline_s:
                 return TimedOut(request.needed, 0, ())
-            for outcome in await asyncio.gather(*(self._read_one(key, request, deadline_s) for key in chunk)):
+            for outcome in await self._read_each(chunk, request, deadline_s):
                 if not isinstance(outcome, ReadOk):
                     return outcome
         return None
 
     def _next_query(self, read: _PageRead) -> RangeQuery:
-        live_after_ms = max(self._live_after_ms(read.is_strong), read.dead_until_ms)
+        """Return the query for the next block. With a wrong clock, a strong read cannot tell if a value has expired."""
+        can_tell = not read.is_strong or self._context.peer_health.is_clock_right
+        live_after_ms = max(self._context.ballots.now_ms() if can_tell else UNLIMITED, read.dead_until_ms)
         return replace(read.page.next_query(), dead_until_ms=read.dead_until_ms, live_after_ms=live_after_ms)
-
-    def _live_after_ms(self, is_strong: bool) -> int:
-        """Return the expiry time above which a value is live. With a wrong clock, a strong read cannot tell."""
-        return (
-            self._context.ballots.now_ms() if not is_strong or self._context.peer_health.is_clock_right else UNLIMITED
-        )
 
     async def _skip_expired_until_ms(self, topology: Topology, is_strong: bool) -> int:
         """Return the expiry time up to which values may be skipped without a read.
@@ -213,9 +209,7 @@ class KeyLister:
             await self._announce_expiry(now_ms)
         return now_ms
 
-    async def _decide(
-        self, block: MergedBlock, keys: KeyRange, request: ListRequest, deadline_s: float
-    ) -> Failure | None:
+    async def _decide(self, read: _PageRead, block: MergedBlock, keys: KeyRange) -> Failure | None:
         """Read the undecided keys of a block, and add those that have a value to the block. Return any failure."""
         if not block.undecided:
             return None
@@ -227,16 +221,18 @@ class KeyLister:
             block.rows = [row for row in block.rows if row.key in covered]
             block.count = len(block.rows)
         for chunk in in_chunks(undecided, block.undecided, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
-            outcomes = await asyncio.gather(*(self._read_one(key, request, deadline_s) for key in chunk))
+            outcomes = await self._read_each(chunk, read.request, read.deadline_s)
             for key, outcome in zip(chunk, outcomes, strict=True):
                 if not isinstance(outcome, ReadOk):
                     return outcome
                 if outcome.record is not None and outcome.record.value is not None:
-                    block.rows.append(row_of(ScanEntry.from_record(key, outcome.record, True), values=request.values))
+                    entry = ScanEntry.from_record(key, outcome.record, True)
+                    block.rows.append(row_of(entry, values=read.request.values))
                     block.count += 1
         block.rows.sort(key=key_of, reverse=keys.reverse)
         return None
 
-    def _read_one(self, key: bytes, request: ListRequest, deadline_s: float) -> Awaitable[ReadOutcome]:
+    async def _read_each(self, keys: Iterable[bytes], request: ListRequest, deadline_s: float) -> list[ReadOutcome]:
         budget_s = max(deadline_s - self._context.clock.monotonic_s(), 0.001)
-        return self._read(ReadRequest(key, request.level, request.needed, budget_s))
+        reads = (self._read(ReadRequest(key, request.level, request.needed, budget_s)) for key in keys)
+        return await asyncio.gather(*reads)

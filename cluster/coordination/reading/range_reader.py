@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -92,12 +93,25 @@ async def read_aligned(ask: Ask, quorums: Quorums, query: RangeQuery) -> tuple[B
     return None
 
 
-def _note_refusals(snapshot: ListingSnapshot | None, replies: Mapping[int, PeerResult]) -> None:
-    """Remove the nodes that no longer have the snapshot from its replicas."""
-    for node_id, reply in replies.items():
-        if snapshot is not None and isinstance(reply, MarkRefused):
-            snapshot.node_ids = [other for other in snapshot.node_ids if other != node_id]
-            snapshot.is_too_large |= reply.reason is MarkRefusal.TOO_LARGE
+class _BlockRead(NamedTuple):
+    """What all requests for one block have in common."""
+
+    topology: Topology
+    snapshot: ListingSnapshot | None
+    needed: int
+    deadline_s: float
+
+    def note_refusals(self, replies: Mapping[int, PeerResult]) -> None:
+        """Remove the nodes that no longer have the snapshot from its replicas."""
+        for node_id, reply in replies.items():
+            if self.snapshot is not None and isinstance(reply, MarkRefused):
+                self.snapshot.node_ids = [other for other in self.snapshot.node_ids if other != node_id]
+                self.snapshot.is_too_large |= reply.reason is MarkRefusal.TOO_LARGE
+
+
+def _blocks_of_all(replies: Mapping[int, PeerResult]) -> Blocks | None:
+    blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
+    return blocks if len(blocks) == len(replies) else None
 
 
 class RangeReader:
@@ -135,8 +149,9 @@ class RangeReader:
             self._watermarks = self._digest_watermarks = ()
         capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
         needs_all = is_strong and query.dead_until_ms > 0
+        read = _BlockRead(topology, snapshot, needed, deadline_s)
         if (quorums := self._choose(topology, capable, needed, needs_all)) is not None:
-            ask = partial(self._ask_for_blocks, topology, snapshot, deadline_s)
+            ask = partial(self._ask_for_blocks, read)
             merged = await self._read_by_digest(ask, query, quorums)
             if merged is None and snapshot is not None and len(self._readable(topology, snapshot)) < len(alive):
                 return await self.read(topology, query, needed, deadline_s, is_strong=is_strong, snapshot=snapshot)
@@ -150,7 +165,7 @@ class RangeReader:
         query = replace(query, limit=limit, scan_max=COMPARED_ROWS, wants_rows=True, wants_ballots=True)
         query = replace(query, watermarks=self._watermarks)
         asked = capable if query.keys.reverse else alive
-        blocks = await self._read_all(topology, snapshot, query, asked, needed, deadline_s)
+        blocks = await self._read_all(read, query, asked)
         if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
             return failure(needed, fewest_votes, topology.names(sorted(blocks)))
@@ -168,22 +183,18 @@ class RangeReader:
             node for node in alive if node in marked and peer_health.supports_protocol(node, LISTING_SNAPSHOT_PROTOCOL)
         ]
 
-    def _request(
-        self, topology: Topology, snapshot: ListingSnapshot | None, node_id: int, query: RangeQuery
-    ) -> PeerRequest:
-        if snapshot is not None:
-            return ReadMarkedRange(snapshot.name, query)
+    def _request(self, read: _BlockRead, node_id: int, query: RangeQuery) -> PeerRequest:
+        if read.snapshot is not None:
+            return ReadMarkedRange(read.snapshot.name, query)
         request = ReadRange(query) if self._reads_ranges(node_id) else legacy_scans.as_scan(query)
-        return self._context.for_epoch(topology.epoch, request)
+        return self._context.for_epoch(read.topology.epoch, request)
 
     async def _read_unverified(self, topology: Topology, query: RangeQuery, deadline_s: float) -> MergedBlock | None:
         """Read a block from one replica of each partition, including those that restarted without a majority."""
 
         async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
             requests = {node_id: ReadRange(one, allows_unverified=True) for node_id, one in queries.items()}
-            replies = await broadcast(self._context.transport, requests, deadline_s - self._now_s())
-            blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
-            return blocks if len(blocks) == len(queries) else None
+            return _blocks_of_all(await broadcast(self._context.transport, requests, deadline_s - self._now_s()))
 
         running = self._readable(topology, None) + self._context.peer_health.unverified(topology.by_node_id)
         quorums = self._choose(topology, list(filter(self._reads_ranges, running)), 1, needs_all=False)
@@ -241,20 +252,17 @@ class RangeReader:
             next_query = self._prepare_retry(query, scanned, attempts)
         return None
 
-    async def _ask_for_blocks(
-        self, topology: Topology, snapshot: ListingSnapshot | None, deadline_s: float, queries: Mapping[int, RangeQuery]
-    ) -> Blocks | None:
+    async def _ask_for_blocks(self, read: _BlockRead, queries: Mapping[int, RangeQuery]) -> Blocks | None:
         """Send each node its query, and return the blocks, or None unless every node has replied in time."""
-        requests = {node: self._request(topology, snapshot, node, one) for node, one in queries.items()}
-        timeout_s = (deadline_s - self._now_s()) / 2
+        requests = {node_id: self._request(read, node_id, query) for node_id, query in queries.items()}
+        timeout_s = (read.deadline_s - self._now_s()) / 2
         replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=bool, stragglers_s=DIGEST_STRAGGLERS_S
         )
         self._avoid(node_id for node_id, reply in replies.items() if isinstance(reply, NoReply))
-        self._learn_watermarks(topology, replies)
-        _note_refusals(snapshot, replies)
-        blocks = {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}
-        return blocks if len(blocks) == len(queries) else None
+        self._learn_watermarks(read.topology, replies)
+        read.note_refusals(replies)
+        return _blocks_of_all(replies)
 
     def _prepare_retry(self, query: RangeQuery, scanned: int, attempts: int) -> RangeQuery | None:
         """Return the query to send after the digests of `scanned` rows differed, or None to compare key by key.
@@ -274,27 +282,19 @@ class RangeReader:
         # The difference is most likely among recent writes at the end of the block. If not, shorten the block faster.
         return replace(query, scan_max=scanned - 2 * COMPARED_ROWS if is_first_length else scanned // 4)
 
-    async def _read_all(
-        self,
-        topology: Topology,
-        snapshot: ListingSnapshot | None,
-        query: RangeQuery,
-        node_ids: list[int],
-        needed: int,
-        deadline_s: float,
-    ) -> Blocks:
+    async def _read_all(self, read: _BlockRead, query: RangeQuery, node_ids: list[int]) -> Blocks:
         """Ask all given nodes for a block. Slow nodes are awaited only while the other replies lack a quorum."""
 
         def is_enough(replies: dict[int, PeerResult]) -> bool:
             replied = (node_id for node_id, reply in replies.items() if isinstance(reply, RangeReply | ScanReply))
-            return votes_below_quorum(topology, replied, needed) is None
+            return votes_below_quorum(read.topology, replied, read.needed) is None
 
-        requests = {node_id: self._request(topology, snapshot, node_id, query) for node_id in node_ids}
-        timeout_s = deadline_s - self._now_s()
+        requests = {node_id: self._request(read, node_id, query) for node_id in node_ids}
+        timeout_s = read.deadline_s - self._now_s()
         replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=SLOW_REPLICA_S
         )
-        _note_refusals(snapshot, replies)
+        read.note_refusals(replies)
         return {
             node_id: reply.block if isinstance(reply, RangeReply) else legacy_scans.as_block(reply, query)
             for node_id, reply in replies.items()

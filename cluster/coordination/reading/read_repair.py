@@ -28,56 +28,43 @@ REPAIR_S = 5.0
 """The timeout of a read repair. If the repair fails, the next read of the key starts another."""
 
 
-class ReadRepair:
-    """Repairs the replicas of one key after one read."""
+def repair_replicas(
+    context: ProtocolContext, topology: Topology, key: bytes, returned: Record | None, held: Mapping[int, Record | None]
+) -> None:
+    """Start to repair the replicas of a key after a read, if they differ.
 
-    def __init__(self, context: ProtocolContext, topology: Topology, key: bytes) -> None:
-        self._context = context
-        self._topology = topology
-        self._key = key
-        self._record: Record | None = None
-        self._is_proposed = False
+    `returned` is the record that the read returned, with its value. `held` has the record that each replica reported,
+    possibly without the value.
+    """
 
-    def begin(self, returned: Record | None, held: Mapping[int, Record | None]) -> None:
-        """Start the repair, if the replicas differ.
-
-        `returned` is the record that the read returned, with its value. `held` has the record that each replica
-        reported, possibly without the value.
-        """
-        ballot = _ballot(returned)
-        ahead = [node_id for node_id, record in held.items() if _ballot(record) > ballot]
-        if ahead:
-            self._context.transport.send(ahead[0], ReadRecord(self._key, value=True), self._on_fetched)
-        elif returned is not None:
-            self._send_record(returned, tuple(node_id for node_id, record in held.items() if _ballot(record) < ballot))
-
-    def _on_fetched(self, node_id: int, reply: PeerResult) -> None:
-        """Send the newer record that one replica has returned to all other replicas."""
+    def on_fetched(node_id: int, reply: PeerResult) -> None:
         if type(reply) is RecordReply and reply.record is not None:
-            others = tuple(other for other in self._topology.replicas_of(self._key) if other != node_id)
-            self._send_record(reply.record, others)
+            others = [other for other in topology.replicas_of(key) if other != node_id]
+            _send_record(context, topology, key, reply.record, others)
 
-    def _send_record(self, record: Record, node_ids: tuple[int, ...]) -> None:
-        self._record = record
-        # A weak record yields to a running strong proposal, whose outcome it would otherwise make unknown.
-        accept = Accept(self._key, record, NONE, yielding=record.weak)
-        for node_id in node_ids:
-            self._context.transport.send(
-                node_id, self._context.for_epoch(self._topology.epoch, accept), self._on_accept_reply
-            )
+    ballot = _ballot(returned)
+    ahead = [node_id for node_id, record in held.items() if _ballot(record) > ballot]
+    behind = [node_id for node_id, record in held.items() if _ballot(record) < ballot]
+    if ahead:
+        context.transport.send(ahead[0], ReadRecord(key, value=True), on_fetched)
+    elif behind and returned is not None:
+        _send_record(context, topology, key, returned, behind)
 
-    def _on_accept_reply(self, node_id: int, reply: PeerResult) -> None:
-        """Handle a replica's reply to a read repair.
 
-        If a leftover Paxos promise blocked the repair, ask the key's primary to override the promise. This is tried
-        only once.
-        """
-        record = self._record
-        assert record is not None, "the record is set before any accept is sent"
-        if type(reply) is not Refused or reply.ballot >= record.ballot or self._is_proposed:
-            return
-        self._is_proposed = True
-        clear_promise(self._context, self._topology, self._key, record, _ignore)
+def _send_record(context: ProtocolContext, topology: Topology, key: bytes, record: Record, node_ids: list[int]) -> None:
+    """Send a record to replicas. If a leftover Paxos promise blocks it, ask the key's primary once to override that."""
+    is_proposed = False
+
+    def on_reply(_: int, reply: PeerResult) -> None:
+        nonlocal is_proposed
+        if type(reply) is Refused and reply.ballot < record.ballot and not is_proposed:
+            is_proposed = True
+            clear_promise(context, topology, key, record, _ignore)
+
+    # A weak record yields to a running strong proposal, whose outcome it would otherwise make unknown.
+    accept = Accept(key, record, NONE, yielding=record.weak)
+    for node_id in node_ids:
+        context.transport.send(node_id, context.for_epoch(topology.epoch, accept), on_reply)
 
 
 def clear_promise(
