@@ -31,7 +31,7 @@ from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
-from kvstore.cluster.link.relay import RelayingTransport
+from kvstore.cluster.link.relay import Relays
 from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import DirectTransport
 from kvstore.cluster.locks.service import ClusterLocks
@@ -139,8 +139,9 @@ class NodeComponents(ABC):
         self._clock_offset_max_s = clock_offset_max_s
         self.hooks = WriteHooks()
         self.health = NodeHealth(self._on_healthy)
-        self.transport = RelayingTransport(transport, node_id, topology, clock, random, self.health, self._on_replies)
-        self.peer_health = self.transport.peer_health
+        self.relays = Relays(transport, node_id, topology, clock, random, self.health, self._on_replies)
+        self.transport = self.relays.transport
+        self.peer_health = self.relays.peer_health
         self._build_replica(cache_bytes_max)
         self._build_context(random, recorder or WaitRecorder())
         self._build_primary(purge_after_s)
@@ -283,7 +284,7 @@ class NodeComponents(ABC):
             self.state_loss,
             self.clock_monitor,
             self.restore_status,
-            self.transport.links,
+            self.relays.links,
             self.weak_writes.minority_writes,
             self.fast_path.ballot_expiry,
         )

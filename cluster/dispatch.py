@@ -86,7 +86,7 @@ class RequestDispatcher:
         self._collect_stats: Callable[[bool], Awaitable[StatsSample]] | None = None
         relays = RelayHandler(
             node.node_id,
-            node.transport,
+            node.relays,
             self._topology,
             self.dispatch,
             node.clock_monitor.rejection_reason,

@@ -84,7 +84,7 @@ class ClusterNode(NodeComponents):
         self._tasks.spawn(self.tombstone_gc.run(), "collect tombstones")
         self._tasks.spawn(self.locks.manager.run(), "expire lock leases")
         self._tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
-        self._tasks.spawn(self.transport.run(), "find routes around broken links")
+        self._tasks.spawn(self.relays.run(), "find routes around broken links")
         self._tasks.spawn(self.rebalancer.run(), "run membership changes")
         self._tasks.spawn(self.transactions.abandoned.run(), "finish abandoned transactions")
         self._tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
@@ -213,9 +213,7 @@ class ClusterNode(NodeComponents):
     def broken_links(self) -> list[BrokenLink]:
         """Return the broken links of this node and of the members that it reaches."""
         members = self._topology().by_node_id
-        return [
-            link for link in self.transport.links.broken if all(node in members for node in link if node is not None)
-        ]
+        return [link for link in self.relays.links.broken if all(node in members for node in link if node is not None)]
 
     # -- requests from other nodes -----------------------------------------------------------------------------------
 

@@ -149,9 +149,9 @@ class _IncomingConnection(FramedConnection):
         self._hello: Hello | None = None
         self._own_identity: NodeIdentity | None = None
         self._peer_identity: NodeIdentity | None = None
+        """The identity of the caller, or None until the handshake has finished."""
         self._nonce = b""
         self._peer = "?"
-        self._is_ready = False
         self._heard_s = 0.0
         self._fastest_ms: tuple[int, int] | None = None
         """The smallest difference seen between a frame's send time and its arrival time, paired with that arrival time.
@@ -178,7 +178,7 @@ class _IncomingConnection(FramedConnection):
             super().data_received(data)
 
     def frame_received(self, frame: bytes | bytearray) -> None:
-        if not self._is_ready:
+        if self._peer_identity is None:
             self._handle_handshake(frame)
             return
         requests = decode_requests(frame)
@@ -263,7 +263,6 @@ class _IncomingConnection(FramedConnection):
         self._listener._unauthenticated.pop(self, None)
         self._heard_s = self._local.clock.monotonic_s()
         self._check_idle()
-        self._is_ready = True
         self.frame_bytes_max = FRAME_BYTES_MAX
         self.send_frame(encode_handshake(HandshakeReady()))
 
@@ -300,7 +299,7 @@ class _IncomingConnection(FramedConnection):
         address = self.transport.get_extra_info("peername") if self.transport else None
         self._listener.log_closed(self._peer, address, reason)
         self._listener._unauthenticated.pop(self, None)
-        if not self._is_ready:
+        if self._peer_identity is None:
             self.send_frame(encode_handshake(HandshakeRejected(reason, topology)))
         self.close()
 

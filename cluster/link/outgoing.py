@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from typing import cast
 
 import structlog
@@ -31,7 +30,14 @@ from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.span_recorder import RecordedWait
 from kvstore.cluster.link.tls import TlsConnectionError, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
-from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult, WrongEpoch, has_more
+from kvstore.cluster.protocol.messages.replication import (
+    AcceptMany,
+    NoReply,
+    PeerRequest,
+    PeerResult,
+    WrongEpoch,
+    has_more,
+)
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.cluster.runtime.tasks import call_safely
 
@@ -109,14 +115,14 @@ class PeerDialler:
         """Return True if the connection to the peer is ready to carry requests."""
         return self._connection is not None and self._connection.is_ready
 
-    def send(self, request: PeerRequest, on_reply: OnReply, encoded: Raw | None = None) -> None:
-        """Send a request to the peer. Pass `encoded` if the request has been encoded already.
+    def send(self, request: PeerRequest, on_reply: OnReply) -> None:
+        """Send a request to the peer.
 
         `on_reply` is never called before this method returns. It is called exactly once, unless the reply says that
         more replies follow.
         """
         connection = self._connection
-        if connection is None or not connection.enqueue(request, on_reply, encoded):
+        if connection is None or not connection.enqueue(request, on_reply):
             asyncio.get_running_loop().call_soon(on_reply, self.peer.node_id, NOT_SENT)
 
     def flush(self) -> None:
@@ -165,13 +171,8 @@ class PeerDialler:
 
     @property
     def _backoff(self) -> BackoffSchedule:
-        return BackoffSchedule(RETRY_S_MIN, self._retry_s_max, jitter=(0.5, 1.5))
-
-    @property
-    def _retry_s_max(self) -> float:
-        if self.rejection:
-            return REJECTED_RETRY_S_MAX
-        return FOUNDER_RETRY_S_MAX if self.peer.node_id == 0 and self._local.topology().is_changed else RETRY_S_MAX
+        max_s = FOUNDER_RETRY_S_MAX if self.peer.node_id == 0 and self._local.topology().is_changed else RETRY_S_MAX
+        return BackoffSchedule(RETRY_S_MIN, REJECTED_RETRY_S_MAX if self.rejection else max_s, jitter=(0.5, 1.5))
 
     async def _connect_once(self) -> str:
         """Connect to the peer, use the connection until it ends, and return the reason why it ended."""
@@ -337,7 +338,7 @@ class _OutgoingConnection(DiallingConnection):
         self.outbox.flush()
         asyncio.get_running_loop().call_later(SILENCE_S_MAX if self._in_flight else 0, self.fail, _REPLACED)
 
-    def enqueue(self, request: PeerRequest, on_reply: OnReply, encoded: Raw | None = None) -> bool:
+    def enqueue(self, request: PeerRequest, on_reply: OnReply) -> bool:
         """Queue a request for the next frame. Return False if the connection is not ready or is overloaded."""
         if not self.is_ready or not self.is_writable or len(self._in_flight) >= IN_FLIGHT_MAX:
             return False
@@ -346,10 +347,11 @@ class _OutgoingConnection(DiallingConnection):
         local = self._local
         wait = local.recorder.begin_request(request, self._dialler.peer.node_id, number, local.clock.monotonic_s())
         self._in_flight[number] = on_reply, wait
-        if encoded is None:
-            self.outbox.put(number, request, estimate_size(request))
-        else:
+        if type(request) is AcceptMany:  # Encoding many accepts is faster than adding up their sizes.
+            encoded = Raw(encode(request))
             self.outbox.put(number, encoded, len(encoded))
+        else:
+            self.outbox.put(number, request, estimate_size(request))
         return True
 
     def _send(self, items: list[tuple[int, PeerRequest | Raw]]) -> None:
@@ -372,10 +374,9 @@ class _OutgoingConnection(DiallingConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_ready = False
         self.fail(f"Connection closed{f': {exc}' if exc else ''}")
-        unanswered = self._in_flight
-        self._in_flight = {}
+        unanswered, self._in_flight = self._in_flight, {}
         loop = asyncio.get_running_loop()
         for on_reply, wait in unanswered.values():
             if wait is not None:
                 self._local.recorder.end(wait, self._local.clock.monotonic_s())
-            loop.call_soon(partial(on_reply, self._dialler.peer.node_id, REPLY_LOST))
+            loop.call_soon(on_reply, self._dialler.peer.node_id, REPLY_LOST)

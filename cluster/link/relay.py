@@ -8,7 +8,8 @@ enough, because any two members that each reach a majority have a neighbour in c
 2. Requests take the route while the peer counts as down on the direct link.
 3. The route ends when the direct link works again, or when either of its two links fails.
 
-A request is never sent twice. relay_handler.py has the part of the relaying member and of the target.
+A request is never sent twice. RoutedTransport in transport.py hands requests to the routes, so they do not pass
+through this module while there are none. relay_handler.py has the part of the relaying member and of the target.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import structlog
 
 from kvstore.cluster.link.frames import decode_reply, encode
 from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, OnReply
-from kvstore.cluster.link.transport import DirectTransport
+from kvstore.cluster.link.transport import DirectTransport, RoutedTransport
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, SUSPECT_AFTER_INTERVALS
 from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.membership.links import LinkReports
@@ -52,6 +53,8 @@ class _Token:
 
 @dataclass
 class _Route:
+    relays: Relays
+    target: int
     via: int
     found_s: float
     waiting: dict[_Token, OnReply] = field(default_factory=dict)
@@ -60,9 +63,36 @@ class _Route:
     """When the latest request that has had a reply was sent."""
     is_direct_link_closed: bool = False
 
+    def send(self, request: PeerRequest, on_reply: OnReply) -> None:
+        token = _Token(self.relays._clock.monotonic_s())
+        self.waiting[token] = on_reply
+        self.relays._relay(self.via, self.target, encode(request), partial(self._on_reply, token))
 
-class RelayingTransport:
-    """A Transport that uses the direct link to each peer if it works, and otherwise a relay."""
+    def _on_reply(self, token: _Token, _: int, result: PeerResult) -> None:
+        is_last = type(result) is not RelayedReply or not result.has_more
+        if (on_reply := self.waiting.pop(token, None) if is_last else self.waiting.get(token)) is None:
+            return
+        if type(result) is RelayedReply:
+            self.proven_s = max(self.proven_s, token.sent_s)
+            self.relays._on_replies(self.target, result.boot, result.commit_sequence)
+            on_reply(self.target, decode_reply(result.reply))
+        elif isinstance(result, NoReply | RelayFailed):
+            self.abandon()
+            on_reply(self.target, NoReply(result.sent))
+        else:  # One of the two nodes rejected the Relay itself, for example because of its epoch.
+            on_reply(self.target, NOT_SENT)
+
+    def abandon(self) -> None:
+        """Stop using the route, and end the requests that wait on it with an unknown outcome."""
+        if self.relays._routes.get(self.target) is self:
+            del self.relays._routes[self.target]
+        waiting, self.waiting = self.waiting, {}
+        for on_reply in waiting.values():
+            asyncio.get_running_loop().call_soon(call_safely, on_reply, self.target, REPLY_LOST)
+
+
+class Relays:
+    """Finds routes around broken links. Its `transport` uses them, and is the one for all other parts of the node."""
 
     def __init__(
         self,
@@ -83,53 +113,13 @@ class RelayingTransport:
         self._on_replies = on_replies
         self._routes: dict[int, _Route] = {}
         self._reached_since_s: dict[int, float] = {}
-        self.peer_health = PeerHealth(self.is_alive, own_id, health)
+        self.transport = RoutedTransport(direct, self._routes)
+        self.peer_health = PeerHealth(self.transport.is_alive, own_id, health)
         self.links = LinkReports()
-
-    def is_alive(self, node_id: int) -> bool:
-        return self.direct.is_alive(node_id) or node_id in self._routes
-
-    def is_quiet(self, node_id: int) -> bool:
-        route = self._route_in_use(node_id)
-        return self.direct.is_quiet(node_id if route is None else route.via)
-
-    def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
-        if not self._routes or (route := self._route_in_use(node_id)) is None:
-            self.direct.send(node_id, request, on_reply)
-            return
-        token = _Token(self._clock.monotonic_s())
-        route.waiting[token] = on_reply
-        self._relay(route.via, node_id, encode(request), partial(self._on_relayed, node_id, route, token))
-
-    def _route_in_use(self, node_id: int) -> _Route | None:
-        return None if self.direct.is_alive(node_id) else self._routes.get(node_id)
 
     def _relay(self, via: int, target: int, request: bytes, on_reply: OnReply) -> None:
         topology = self._topology()
         self.direct.send(via, Relay(self._own_id, target, topology.epoch, topology.fingerprint, request), on_reply)
-
-    def _on_relayed(self, target: int, route: _Route, token: _Token, _: int, result: PeerResult) -> None:
-        is_last = type(result) is not RelayedReply or not result.has_more
-        if (on_reply := route.waiting.pop(token, None) if is_last else route.waiting.get(token)) is None:
-            return
-        if type(result) is RelayedReply:
-            route.proven_s = max(route.proven_s, token.sent_s)
-            self._on_replies(target, result.boot, result.commit_sequence)
-            on_reply(target, decode_reply(result.reply))
-        elif isinstance(result, NoReply | RelayFailed):
-            self._abandon(target, route)
-            on_reply(target, NoReply(result.sent))
-        else:  # One of the two nodes rejected the Relay itself, for example because of its epoch.
-            on_reply(target, NOT_SENT)
-
-    def _abandon(self, target: int, route: _Route) -> None:
-        if self._routes.get(target) is route:
-            del self._routes[target]
-        waiting, route.waiting = route.waiting, {}
-        for on_reply in waiting.values():
-            asyncio.get_running_loop().call_soon(call_safely, on_reply, target, REPLY_LOST)
-
-    # -- finding routes ----------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Keep the routes and this node's report of its links up to date, until cancelled."""
@@ -146,7 +136,7 @@ class RelayingTransport:
             if target not in quiet:
                 del self._routes[target]
             elif not self._may_relay(route.via, target):
-                self._abandon(target, route)
+                route.abandon()
             elif route.proven_s - route.found_s >= BROKEN_AFTER_S:
                 self._close_direct_link(target, route)
         for target in quiet:
@@ -156,7 +146,7 @@ class RelayingTransport:
                     self._relay(via, target, b"", partial(self._on_probe_reply, target))
         missing = {target: self._routes.get(target) for target in quiet if not direct.is_alive(target)}
         self.links.record(self._own_id, {target: route.via if route else None for target, route in missing.items()})
-        self.links.update_broken(self.is_alive, now_s)
+        self.links.update_broken(self.transport.is_alive, now_s)
         reached = {node_id: self._reached_since_s.get(node_id, now_s) for node_id in peers if node_id not in missing}
         self._reached_since_s = reached
         self.peer_health.is_unreachable = bool(reached) and all(self._cannot_connect(peer, now_s) for peer in reached)
@@ -175,7 +165,7 @@ class RelayingTransport:
 
     def _on_probe_reply(self, target: int, via: int, reply: PeerResult) -> None:
         if type(reply) is RelayedReply and target not in self._routes and self.direct.is_quiet(target):
-            self._routes[target] = _Route(via, self._clock.monotonic_s())
+            self._routes[target] = _Route(self, target, via, self._clock.monotonic_s())
 
     def _close_direct_link(self, target: int, route: _Route) -> None:
         """End the requests that are stuck on the direct link. The route proves that their target is not just slow."""

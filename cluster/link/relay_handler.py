@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.link.frames import decode_request, encode
 from kvstore.cluster.link.local_node import OnRequest, serves_epoch
-from kvstore.cluster.link.relay import RelayingTransport
+from kvstore.cluster.link.relay import Relays
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayFailed
@@ -37,7 +37,7 @@ class RelayHandler:
     """Applies the checks of LocalNode.dispatch to the source of a relayed request. The callbacks match LocalNode's."""
 
     own_id: int
-    transport: RelayingTransport
+    relays: Relays
     topology: Callable[[], Topology]
     on_request: OnRequest
     rejection_reason: Callable[[int], str | None]
@@ -45,10 +45,10 @@ class RelayHandler:
 
     def handle(self, relay: Relay, age_ms: int, respond: Respond, token: int) -> None:
         target = relay.target
-        direct = self.transport.direct
+        direct = self.relays.direct
         if target == self.own_id:
             self._serve(relay, relay.age_ms + age_ms, respond, token)
-        elif direct.is_alive(target) and self.transport.peer_health.supports_protocol(target, PARTITION_PROTOCOL):
+        elif direct.is_alive(target) and self.relays.peer_health.supports_protocol(target, PARTITION_PROTOCOL):
             direct.send(target, replace(relay, age_ms=age_ms), partial(_pass_back, respond, token))
         else:
             respond(token, RelayFailed(sent=False))

@@ -113,8 +113,6 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._has_received = False
         self._is_open = False
         self._is_plain = False
-        self._has_peer_closed = False
-        self._plaintext: list[bytes] = []
         self._failure: TlsFailure | None = None
 
     def _on_first_bytes(self, data: bytes) -> None:
@@ -135,16 +133,21 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._on_first_bytes(data)
         if self._is_plain:
             self._upper.data_received(data)
-        else:
-            self._decrypt(data)
-            self._deliver()
+            return
+        chunks: list[bytes] = []
+        has_peer_closed = self._decrypt(data, chunks)
+        if chunks and self._is_open and not self._socket.is_closing():
+            self._upper.data_received(b"".join(chunks))
+        if has_peer_closed:
+            self.close()
 
-    def _decrypt(self, data: bytes) -> None:
+    def _decrypt(self, data: bytes, chunks: list[bytes]) -> bool:
+        """Append the plaintext of all complete records to `chunks`. Return True if the other side has closed TLS."""
         session = self._session
         incoming = self._incoming
         for start in range(0, len(data), RECORD_BYTES):
-            if session is None or self._failure is not None or self._has_peer_closed:
-                return
+            if session is None or self._failure is not None:
+                return False
             incoming.write(data[start : start + RECORD_BYTES])
             try:
                 if not self._is_open:
@@ -152,24 +155,15 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
                     self._opened(session)
                 while incoming.pending and self._is_open:
                     if not (chunk := session.read(RECORD_BYTES)):
-                        self._has_peer_closed = True
-                        return
-                    self._plaintext.append(chunk)
+                        return True
+                    chunks.append(chunk)
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLError as error:
                 self.refuse(classify_error(error))
-                return
-        if self._outgoing.pending:
-            self._flush()
-
-    def _deliver(self) -> None:
-        data = b"".join(self._plaintext)
-        self._plaintext.clear()
-        if data and self._is_open and not self._socket.is_closing():
-            self._upper.data_received(data)
-        if self._has_peer_closed:
-            self.close()
+                return False
+        self._flush()
+        return False
 
     def _opened(self, session: ssl.SSLObject) -> None:
         self._is_open = True

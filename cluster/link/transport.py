@@ -7,28 +7,17 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-import structlog
-from msgspec import Raw
-
 from kvstore.cluster.link.discovery import fetch_topology
-from kvstore.cluster.link.frames import encode
 from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_identity
 from kvstore.cluster.link.incoming import OnDecision, PeerListener
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import NOT_SENT, OnReply, PeerDialler
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector, half_rate_peers
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages.replication import AcceptMany, NoReply, PeerRequest, PeerResult
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
-
-CACHED_ACCEPTS_BYTES_MAX = 128 * 1024
-"""The largest encoded batch of Paxos accepts that is cached for sending to the next peer.
-
-A larger batch is encoded again for each peer, to save memory.
-"""
-log = structlog.get_logger()
 
 
 class Transport(Protocol):
@@ -55,6 +44,37 @@ class DirectTransport(Transport, Protocol):
 
     def disconnect(self, node_id: int, reason: str) -> None:
         """Close the connection to a peer, which ends its requests with NoReply, and connect again."""
+
+
+class Route(Protocol):
+    """A way to reach one peer through another member, while the direct link is broken (see relay.py)."""
+
+    via: int
+
+    def send(self, request: PeerRequest, on_reply: OnReply) -> None:
+        """Send a request to the route's peer, with the guarantees of Transport.send."""
+
+
+class RoutedTransport:
+    """A Transport that uses the direct link to each peer, unless that link is down and the peer has a route."""
+
+    def __init__(self, direct: Transport, routes: Mapping[int, Route]) -> None:
+        """Wrap the direct transport. The caller keeps `routes` up to date, by the node id of their peers."""
+        self._direct = direct
+        self._routes = routes
+
+    def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
+        if node_id in self._routes and not self._direct.is_alive(node_id):
+            self._routes[node_id].send(request, on_reply)
+        else:
+            self._direct.send(node_id, request, on_reply)
+
+    def is_alive(self, node_id: int) -> bool:
+        return self._direct.is_alive(node_id) or node_id in self._routes
+
+    def is_quiet(self, node_id: int) -> bool:
+        is_routed = node_id in self._routes and not self._direct.is_alive(node_id)
+        return self._direct.is_quiet(self._routes[node_id].via if is_routed else node_id)
 
 
 async def send_request(transport: Transport, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
@@ -120,7 +140,6 @@ class PeerTransport:
         """The most recent verified identity of each peer, by node id."""
         self.node_id = -1
         self._alive: set[int] = set()
-        self._last_accepts: tuple[AcceptMany | None, Raw] = (None, Raw())
         self._listener = PeerListener(local, self._on_authenticated)
 
     async def start(self, host: str | Sequence[str], port: int, node_id: int) -> None:
@@ -171,19 +190,8 @@ class PeerTransport:
             self.local.on_request(request, 0, on_reply, node_id)
         elif node_id not in self._diallers:  # The peer or this node has left the cluster.
             asyncio.get_running_loop().call_soon(on_reply, node_id, NOT_SENT)
-        elif type(request) is AcceptMany:
-            self._diallers[node_id].send(request, on_reply, self._encode_accepts(request))
         else:
             self._diallers[node_id].send(request, on_reply)
-
-    def _encode_accepts(self, accepts: AcceptMany) -> Raw:
-        """Encode an AcceptMany and cache the result, because the same message is sent to several peers in a row."""
-        if accepts is not self._last_accepts[0]:
-            encoded = Raw(encode(accepts))
-            if len(encoded) > CACHED_ACCEPTS_BYTES_MAX:
-                return encoded
-            self._last_accepts = accepts, encoded
-        return self._last_accepts[1]
 
     def is_alive(self, node_id: int) -> bool:
         """Return True if the node appears to be reachable. The result is cached because requests need it often."""
@@ -199,11 +207,8 @@ class PeerTransport:
     def refresh_liveness(self) -> None:
         """Recompute the cached set of reachable nodes. This must run more than once per heartbeat interval."""
         now_s = self._clock.monotonic_s()
-        is_up = self.is_connected
-        is_alive = self.detector.is_alive
-        self._alive = {node_id for node_id in self._diallers if is_up(node_id) and is_alive(node_id, now_s)} | {
-            self.node_id
-        }
+        connected = filter(self.is_connected, self._diallers)
+        self._alive = {self.node_id, *(node_id for node_id in connected if self.detector.is_alive(node_id, now_s))}
 
     def is_connected(self, node_id: int) -> bool:
         """Return True if there is an open connection to the node, even if the node has stopped replying."""
@@ -232,15 +237,10 @@ class PeerTransport:
         If the peer has a newer epoch, fetch its topology first, because the peer may be a member that this node does
         not know yet.
         """
-        if (
-            proof.peer is not None
-            and proof.epoch > max(self.local.topology().epoch, 1)
-            and self._is_trusted_for_topology(identity)
-        ):
-            self._tasks.spawn(
-                self._fetch_topology_then_decide(identity, proof.peer, on_decision),
-                f"fetch the topology from {identity.name}",
-            )
+        is_ahead = proof.epoch > max(self.local.topology().epoch, 1)
+        if proof.peer is not None and is_ahead and self._is_trusted_for_topology(identity):
+            fetching = self._fetch_topology_then_decide(identity, proof.peer, on_decision)
+            self._tasks.spawn(fetching, f"fetch the topology from {identity.name}")
         else:
             self._decide(identity, on_decision)
 
@@ -263,17 +263,14 @@ class PeerTransport:
         self._decide(identity, on_decision)
 
     def _decide(self, identity: NodeIdentity, on_decision: OnDecision) -> None:
-        dialler = next(
-            (candidate for candidate in self._diallers.values() if candidate.peer.name == identity.name), None
-        )
+        dialler = next((other for other in self._diallers.values() if other.peer.name == identity.name), None)
         if dialler is None:
             on_decision(f"Unknown node: {identity.name} is not a member of this cluster")
         elif identity.is_same_process(self.identities.get(dialler.peer.node_id)):
             on_decision(self._admit(dialler, identity))
         else:
-            self._tasks.spawn(
-                self._verify_identity(dialler, identity, on_decision), f"verify the identity of {identity.name}"
-            )
+            verifying = self._verify_identity(dialler, identity, on_decision)
+            self._tasks.spawn(verifying, f"verify the identity of {identity.name}")
 
     async def _verify_identity(self, dialler: PeerDialler, identity: NodeIdentity, on_decision: OnDecision) -> None:
         peer = dialler.peer

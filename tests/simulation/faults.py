@@ -27,7 +27,7 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
-from kvstore.cluster.link.relay import RelayingTransport
+from kvstore.cluster.link.relay import Relays
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
@@ -777,14 +777,14 @@ MUTANTS = (
         "no-relay",
         "A node reaches a peer through a third member if their link is broken.",
         "Keys get two primaries, and their writes fail.",
-        lambda: [patch.object(RelayingTransport, "_may_relay", lambda *_: False)],
+        lambda: [patch.object(Relays, "_may_relay", lambda *_: False)],
         _PROGRESS,
     ),
     Mutant(
         "requests-stay-on-broken-link",
         "Requests that wait on a broken link end once a relay works.",
         "Later requests queue behind them until they time out.",
-        lambda: [patch.object(RelayingTransport, "_close_direct_link", lambda *_: None)],
+        lambda: [patch.object(Relays, "_close_direct_link", lambda *_: None)],
         _SCRIPTED_PARTITION,
         partitions.write_behind_transaction_on_broken_link,
     ),
