@@ -276,17 +276,6 @@ def _bits_apart(checksum: Checksum, other: Checksum) -> int:
 # Each step of SQLite's checksum takes two words: s0 += first + s1; s1 += second + s0. This is linear modulo 2^32, so a
 # frame's checksum equals its checksum computed from zero, plus the previous checksum times a constant matrix.
 
-_STEP = (1, 1, 1, 2)
-
-
-def _matrix_product(a: tuple[int, int, int, int], b: tuple[int, int, int, int]) -> tuple[int, int, int, int]:
-    return (
-        (a[0] * b[0] + a[1] * b[2]) & _MASK,
-        (a[0] * b[1] + a[1] * b[3]) & _MASK,
-        (a[2] * b[0] + a[3] * b[2]) & _MASK,
-        (a[2] * b[1] + a[3] * b[3]) & _MASK,
-    )
-
 
 class _ChecksumChain:
     """Computes a log frame's checksum from the previous frame's checksum, for one page size."""
@@ -294,7 +283,8 @@ class _ChecksumChain:
     def __init__(self, page_bytes: int) -> None:
         powers = [(1, 0, 0, 1)]
         for _ in range(1 + page_bytes // 8):
-            powers.append(_matrix_product(powers[-1], _STEP))
+            a, b, c, d = powers[-1]  # One step multiplies by the matrix (1, 1, 1, 2).
+            powers.append(((a + b) & _MASK, (a + 2 * b) & _MASK, (c + d) & _MASK, (c + 2 * d) & _MASK))
         self._over_frame = powers.pop()
         self._weights = [
             weight for a, b, c, d in reversed(powers) for weight in (((a + b) & _MASK, (c + d) & _MASK), (b, d))
@@ -307,9 +297,8 @@ class _ChecksumChain:
         `part` is the checksum of the frame alone, computed with a starting value of zero.
         """
         a, b, c, d = self._over_frame
-        return (a * previous[0] + b * previous[1] + part[0]) & _MASK, (
-            c * previous[0] + d * previous[1] + part[1]
-        ) & _MASK
+        s0, s1 = previous
+        return (a * s0 + b * s1 + part[0]) & _MASK, (c * s0 + d * s1 + part[1]) & _MASK
 
     def find_flipped_bit(
         self, covered: bytes, is_big_endian: bool, computed: Sequence[Checksum], stored: Checksum
