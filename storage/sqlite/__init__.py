@@ -1,7 +1,7 @@
 """The SQLite storage engine, which keeps a node's data in one database inside its data directory.
 
-Start with engine.py, which connects the parts, and schema.py, which has the tables and queries. writer.py commits
-transactions and reader.py runs queries. rows.py and integrity.py encode rows and their checksums. journals/ makes small
-writes cheaper. scrub.py and log_inspection.py detect corruption, and checking/ implements `kvstore check`. ../DESIGN.md
-explains the design.
+Start with engine.py, which connects the parts, and schema.py, which has the tables and queries. writing/ commits
+transactions, reading/ runs queries, and ranges/ reads key ranges. rows.py and integrity.py encode rows and their
+checksums. journals/ makes small writes cheaper. scrub.py and log_inspection.py detect corruption, and checking/
+implements `kvstore check`. ../DESIGN.md explains the design.
 """

@@ -42,16 +42,16 @@ from kvstore.storage.sqlite.journals.flusher import JournalFlusher
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
-from kvstore.storage.sqlite.purgeable import find_purgeable
 from kvstore.storage.sqlite.ranges.pieces import key_at
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 from kvstore.storage.sqlite.ranges.summary_updates import SummaryChange, apply_commit, plan_changes, read_old_rows
-from kvstore.storage.sqlite.reader import SqliteReader
+from kvstore.storage.sqlite.reading.purgeable import find_purgeable
+from kvstore.storage.sqlite.reading.reader import SqliteReader
 from kvstore.storage.sqlite.scrub import scrub_step
-from kvstore.storage.sqlite.statements import batch_statements
 from kvstore.storage.sqlite.thread import OnDone, WorkerThread
-from kvstore.storage.sqlite.writer import SqliteWriter
+from kvstore.storage.sqlite.writing.statements import batch_statements
+from kvstore.storage.sqlite.writing.writer import SqliteWriter
 
 T = TypeVar("T")
 

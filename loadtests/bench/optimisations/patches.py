@@ -30,11 +30,11 @@ from kvstore.cluster.transactions import service as transaction_service
 from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.server.http.connections import listener
 from kvstore.storage.engine import StorageBatch
-from kvstore.storage.sqlite import writer
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.journals import flusher, state_journal
 from kvstore.storage.sqlite.journals.state_journal import StateJournal
 from kvstore.storage.sqlite.ranges.summary_cache import Interval, SummaryCache
+from kvstore.storage.sqlite.writing import writer
 
 CONTROL = "control"
 """The name that turns nothing off. Its gain shows the noise of the measurement."""

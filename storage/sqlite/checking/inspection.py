@@ -34,7 +34,7 @@ from kvstore.storage.sqlite.integrity import (
     verified_blobs,
 )
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
-from kvstore.storage.sqlite.journals.reading import read_slots, replay
+from kvstore.storage.sqlite.journals.replay import read_slots, replay
 from kvstore.storage.sqlite.legacy_indexes import LEGACY_INDEXES, for_legacy_indexes, has_legacy_indexes
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SqlRow, format_key

@@ -48,7 +48,7 @@ async def test_updating_a_row_does_not_touch_the_hash_index(tmp_path: Path) -> N
 
 
 async def test_rows_of_all_shards_are_listed_in_hash_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.storage.sqlite.writer.ROWS_PER_SHARD", 1)
+    monkeypatch.setattr("kvstore.storage.sqlite.writing.writer.ROWS_PER_SHARD", 1)
     colliding = [b"plumless", b"buckeroo"]
     assert hash_of(colliding[0]) == hash_of(colliding[1])
     keys = [*colliding, *(b"%d" % number for number in range(300))]

@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.storage.engine import INLINE_KEYS_MAX, StorageBatch
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.sqlite import inline_reader
-from kvstore.storage.sqlite.inline_reader import InlineReader
 from kvstore.storage.sqlite.journals.state_journal import ROWS_MIN
+from kvstore.storage.sqlite.reading import inline_reader
+from kvstore.storage.sqlite.reading.inline_reader import InlineReader
 from tests.integration.storage.database_files import flip_bit, open_engine, write_database
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.storage.sqlite.reader import successor
+from kvstore.storage.sqlite.reading.reader import successor
 
 
 @given(key=st.binary(max_size=4), other=st.binary(max_size=6))

@@ -18,7 +18,7 @@ from kvstore.storage.engine import INLINE_KEYS_MAX
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.pragmas import apply_settings
-from kvstore.storage.sqlite.read_connection import read_only_uri
+from kvstore.storage.sqlite.reading.read_connection import read_only_uri
 from kvstore.storage.sqlite.rows import decode_text, state_of
 
 EXPECTED_S_PER_KEY = 0.000_05

@@ -28,10 +28,10 @@ from kvstore.storage.keyspace import end_of_prefix, hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
-from kvstore.storage.sqlite.inline_reader import InlineReader
 from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes
 from kvstore.storage.sqlite.ranges.columns import SEPARATOR, bytes_of, concatenated
-from kvstore.storage.sqlite.read_connection import ReadConnection
+from kvstore.storage.sqlite.reading.inline_reader import InlineReader
+from kvstore.storage.sqlite.reading.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
 from kvstore.storage.sqlite.thread import WorkerThread
 

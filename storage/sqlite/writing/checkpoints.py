@@ -10,7 +10,7 @@ from kvstore.storage.engine import RetryableWriteError
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import rollback_on_error
-from kvstore.storage.sqlite.reserve import BYTES_MIN, DiskReserve
+from kvstore.storage.sqlite.writing.reserve import BYTES_MIN, DiskReserve
 
 
 class Checkpointer:

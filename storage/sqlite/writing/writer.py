@@ -28,23 +28,23 @@ from kvstore.storage.engine import (
     StorageBatch,
 )
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.checkpoints import Checkpointer
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME, DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed, roll_back, rollback_on_error
-from kvstore.storage.sqlite.in_place_promises import in_place_promise_statements
 from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS, has_column
 from kvstore.storage.sqlite.integrity import ChecksumMismatch, directory_checksum, matches_checksum, metadata_checksum
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
-from kvstore.storage.sqlite.journals.reading import read_slots, replay
+from kvstore.storage.sqlite.journals.replay import read_slots, replay
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal, jitter_of
 from kvstore.storage.sqlite.legacy_indexes import has_legacy_indexes, migrate_indexes
 from kvstore.storage.sqlite.pragmas import read_pragma
-from kvstore.storage.sqlite.reserve import DiskReserve
 from kvstore.storage.sqlite.rows import SqlRow, decode_text
 from kvstore.storage.sqlite.schema import Statement
 from kvstore.storage.sqlite.scrub import repair_rows
-from kvstore.storage.sqlite.startup import checksum_error, prepare_database, verify_after_log_truncation
-from kvstore.storage.sqlite.statements import batch_statements, metadata_statement
+from kvstore.storage.sqlite.writing.checkpoints import Checkpointer
+from kvstore.storage.sqlite.writing.in_place_promises import in_place_promise_statements
+from kvstore.storage.sqlite.writing.reserve import DiskReserve
+from kvstore.storage.sqlite.writing.startup import checksum_error, prepare_database, verify_after_log_truncation
+from kvstore.storage.sqlite.writing.statements import batch_statements, metadata_statement
 
 LOG_CHECK_INTERVAL_COMMITS = 16
 """Commits that write only a journal entry check the size of the write-ahead log once in this many commits.
