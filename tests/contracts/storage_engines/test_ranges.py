@@ -3,6 +3,7 @@
 import asyncio
 import random
 import sqlite3
+import threading
 from contextlib import closing
 from functools import partial
 
@@ -175,6 +176,25 @@ async def test_consumer_of_a_queue_reads_few_rows_after_a_purge(database, monkey
         await write(database, dict.fromkeys(KEYS[number : number + 5], Record(999, 999, False, None)))
         assert [row.key for row in (await database.read_range(query)).rows] == [KEYS[number + 5]]
     assert sum(rows_read) < 2 * 40
+
+
+async def test_first_summary_is_dropped_if_it_is_cached_during_a_transaction(database):
+    records = dict.fromkeys(KEYS, Record(1, 1, False, b"old"))
+    await write(database, records)
+    await database.flush_journal()
+    query = RangeQuery(ALL_KEYS)
+    may_commit = threading.Event()
+    database._thread.submit(may_commit.wait)
+    changed = {KEYS[9]: Record(2, 2, False, b"new")}
+    writing = asyncio.ensure_future(write(database, changed))
+    await asyncio.sleep(0)
+    assert database._in_flight is not None
+    assert not database._ranges.cache.intervals
+    await database.read_range(query)
+    assert database._ranges.cache.intervals
+    may_commit.set()
+    await writing
+    assert comparable(await database.read_range(query)) == comparable(expected_block(records | changed, query))
 
 
 async def test_key_that_enters_the_journal_twice_changes_a_summary_once(database):

@@ -12,6 +12,7 @@ import shutil
 import sqlite3
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -203,6 +204,15 @@ def test_journal_knows_which_key_ranges_are_not_in_the_table_yet(monkeypatch: py
         journal.on_committed(plan)
         unflushed = unflushed - dict(plan.flushed).keys() | plan.journalled.keys()
         assert {key for key in keys if journal.may_change_range(key, key + b"\0")} == unflushed
+
+
+@pytest.mark.parametrize(
+    "other", [{"metadata": {"name": b"value"}}, {"drop_hints": {1}}, {"drop": {b"gone"}}, {"replaces_all_leaves": True}]
+)
+def test_batch_with_anything_besides_states_and_leaves_needs_more_than_an_entry(other: dict[str, Any]) -> None:
+    journal = StateJournal({}, 0, JournalSlots())
+    assert journal.plan(StorageBatch(MANY_STATES, leaves={1: 2}), 1).is_entry_only
+    assert not journal.plan(StorageBatch(MANY_STATES, leaves={1: 2}, **other), 1).is_entry_only
 
 
 async def test_each_data_directory_has_its_own_stable_jitter(tmp_path: Path) -> None:
