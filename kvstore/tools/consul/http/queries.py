@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from aiohttp import web
 
@@ -51,12 +52,6 @@ class Query:
     may_be_stale: bool = False
 
 
-@dataclass
-class _SharedRead:
-    task: asyncio.Task[Result]
-    has_started: bool = False
-
-
 def digest_index(parts: Iterable[str]) -> int:
     """Return the index of a list of keys and versions. It has 48 bits, so that JavaScript does not round it."""
     digest = hashlib.blake2b("\0".join(parts).encode(), digest_size=6).digest()
@@ -67,7 +62,9 @@ class Queries:
     def __init__(self, quorum: Quorum, watches: Watches) -> None:
         self._quorum = quorum
         self._watches = watches
-        self._reads: dict[Query, _SharedRead] = {}
+        self._queued: dict[Query, asyncio.Task[Result]] = {}
+        """The reads that have not started yet, which further requests can therefore share."""
+        self._turns: WeakValueDictionary[Query, asyncio.Lock] = WeakValueDictionary()
 
     async def respond(self, request: web.Request, query: Query) -> web.Response:
         """Run a query as the parameters `index`, `wait`, `stale` and `consistent` ask."""
@@ -109,30 +106,20 @@ class Queries:
 
     async def _read(self, query: Query) -> Result:
         """Return the result of a read that starts after this call, because an earlier one could miss a write."""
-        shared = self._reads.get(query)
-        if shared is None or shared.has_started:
-            task = asyncio.ensure_future(self._run_after(shared, query))
+        if (task := self._queued.get(query)) is None:
+            task = self._queued[query] = asyncio.ensure_future(self._run(query))
             task.add_done_callback(_ignore_error)
-            shared = self._reads[query] = _SharedRead(task)
-        return await asyncio.shield(shared.task)
-
-    async def _run_after(self, previous: _SharedRead | None, query: Query) -> Result:
-        shared = self._reads[query]
-        try:
-            if previous is not None:
-                await asyncio.wait([previous.task])
-            shared.has_started = True
-            return await self._run(query)
-        finally:
-            if self._reads.get(query) is shared:
-                del self._reads[query]
+        return await asyncio.shield(task)
 
     async def _run(self, query: Query) -> Result:
-        if not query.may_be_stale:
-            return await self._read_strong(query)
-        if self._quorum.is_lost:
-            return await _read_weak(query)
-        return await self._read_strong_or_weak(query)
+        """Wait for the previous read of the same query, and then read."""
+        async with self._turns.setdefault(query, asyncio.Lock()):
+            del self._queued[query]
+            if not query.may_be_stale:
+                return await self._read_strong(query)
+            if self._quorum.is_lost:
+                return await _read_weak(query)
+            return await self._read_strong_or_weak(query)
 
     async def _read_strong(self, query: Query) -> Result:
         try:
@@ -146,10 +133,8 @@ class Queries:
 
     async def _read_strong_or_weak(self, query: Query) -> Result:
         """Run a strong read, and race it with a weak read as soon as the majority seems to be lost."""
-        with (
-            _running(self._read_strong(query)) as strong,
-            _running(self._quorum.wait_for_loss(query.scope.key)) as loss,
-        ):
+        key = query.scope.key
+        with _running(self._read_strong(query)) as strong, _running(self._quorum.wait_for_loss(key)) as loss:
             tasks: list[asyncio.Future[Any]] = [strong, loss]
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if strong.done() and not is_outage(strong.exception()):

@@ -29,6 +29,8 @@ AGENT_CHECK = "serfHealth"
 """Consul's default health check. Many clients name it, so the gateway accepts it, but does not run or report it."""
 log = logging.getLogger("kvstore.consul")
 
+_Read = Callable[[Consistency], Awaitable[list[Session]]]
+
 
 class _NewSession(msgspec.Struct):
     name: Annotated[str, msgspec.Meta(max_length=4_096)] = ""
@@ -97,13 +99,7 @@ class SessionRoutes:
     async def all(self, request: web.Request, _: str) -> web.Response:
         return await self._respond(request, Scope(self._keys.sessions, True), "list", self._sessions.get_all)
 
-    async def _respond(
-        self,
-        request: web.Request,
-        scope: Scope,
-        variant: Hashable,
-        read: Callable[[Consistency], Awaitable[list[Session]]],
-    ) -> web.Response:
+    async def _respond(self, request: web.Request, scope: Scope, variant: Hashable, read: _Read) -> web.Response:
         is_pretty = "pretty" in request.query
 
         async def read_encoded(consistency: Consistency) -> Result:

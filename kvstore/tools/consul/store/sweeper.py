@@ -59,9 +59,8 @@ class Sweeper:
                 return
 
     async def _record_names(self, session_id: str) -> list[str]:
-        return [
-            entry.key async for entry in self._client.list(f"{self._keys.held}{session_id}/", limit=RECORDS_PER_PAGE)
-        ]
+        listing = self._client.list(f"{self._keys.held}{session_id}/", limit=RECORDS_PER_PAGE)
+        return [entry.key async for entry in listing]
 
     async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
         while True:
