@@ -30,18 +30,15 @@ def describe_invocation(operation: Operation) -> str:
     """Format an operation's kind and arguments, for example `cas 'a' → 'b'`."""
     parts = [operation.kind]
     if operation.kind == OperationKind.CAS:
-        if operation.expected_version is not UNSET:
-            expected = operation.expected_version
+        if (expected := operation.expected_version) is not UNSET:
             parts.append("absent" if expected is None else f"version {expected}")
         else:
             parts.append(describe_value(None if operation.expected is UNSET else operation.expected))
         parts.append(f"→ {describe_value(operation.argument)}")
     elif operation.argument is not None:
         parts.append(describe_value(operation.argument))
-    field_names = (
-        ("ttl",) if operation.kind == OperationKind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
-    )
-    parts += [f"{name} {operation.extra[name]}" for name in field_names if name in operation.extra]
+    names = ("ttl",) if operation.kind == OperationKind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
+    parts += [f"{name} {operation.extra[name]}" for name in names if name in operation.extra]
     return " ".join(parts)
 
 
@@ -68,17 +65,12 @@ def describe_operation(operation: Operation) -> str:
 def table_rows(finding: Finding) -> list[tuple[str, ...]]:
     """Return one table row for each operation behind a consistency violation, with cells in the order of COLUMNS."""
     not_needed = set(finding.details.get("answer_not_needed", ()))
-    return [
-        (
-            str(operation.process),
-            describe_invocation(operation),
-            describe_completion(operation)
-            + (" (irrelevant to the violation)" if operation.invoked in not_needed else ""),
-            format_time(operation.start),
-            "open" if operation.end is None else format_time(operation.end),
-        )
-        for operation in finding.operations
-    ]
+    rows: list[tuple[str, ...]] = []
+    for op in finding.operations:
+        result = describe_completion(op) + (" (irrelevant to the violation)" if op.invoked in not_needed else "")
+        until = "open" if op.end is None else format_time(op.end)
+        rows.append((str(op.process), describe_invocation(op), result, format_time(op.start), until))
+    return rows
 
 
 def format_time(seconds: float) -> str:

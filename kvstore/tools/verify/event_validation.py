@@ -43,6 +43,15 @@ class _Rule(NamedTuple):
     expected: str
 
 
+def _list_of(is_valid: Callable[[Any], bool], items: str) -> _Rule:
+    return _Rule(lambda value: isinstance(value, list) and all(map(is_valid, value)), f"a list of {items}")
+
+
+def _object_of(is_valid: Callable[[Any], bool], pairs: str) -> _Rule:
+    expected = f"an object that maps {pairs}"
+    return _Rule(lambda value: isinstance(value, dict) and all(map(is_valid, value.values())), expected)
+
+
 def _is_duration(value: Any) -> bool:
     with suppress(ValueError):
         return isinstance(value, int | float | str) and seconds(0, 1e12)(str(value)) >= 0
@@ -64,27 +73,14 @@ _STRING: Final = _Rule(lambda value: isinstance(value, str), "a string, in quote
 _LIST: Final = _Rule(lambda value: isinstance(value, list), "a list")
 _VERSION: Final = _Rule(lambda value: value is None or type(value) in (str, int), "a string, an integer or null")
 _DURATION: Final = _Rule(_is_duration, "a number of seconds, or a duration such as 10s")
-_CLAIMS: Final = _Rule(
-    lambda value: isinstance(value, list) and all(claim in (MONOTONIC_READS, READ_YOUR_WRITES) for claim in value),
-    f"a list of {MONOTONIC_READS} and {READ_YOUR_WRITES}",
+_CLAIMS: Final = _list_of(
+    lambda claim: claim in (MONOTONIC_READS, READ_YOUR_WRITES), f"{MONOTONIC_READS} and {READ_YOUR_WRITES}"
 )
-_BALANCES: Final = _Rule(
-    lambda value: isinstance(value, dict) and all(map(_INTEGER.is_valid, value.values())),
-    "an object that maps accounts to integers",
-)
-_VALUES: Final = _Rule(
-    lambda value: isinstance(value, dict) and all(isinstance(text, str | None) for text in value.values()),
-    "an object that maps keys to strings or null",
-)
-_VERSIONS: Final = _Rule(
-    lambda value: isinstance(value, dict) and all(map(_VERSION.is_valid, value.values())),
-    "an object that maps keys to versions",
-)
-_ENTRIES: Final = _Rule(
-    lambda value: isinstance(value, list) and all(map(_is_entry, value)),
-    "a list of entries, each a list of a version, a time in milliseconds, and a string or null",
-)
-_KEYS: Final = _Rule(lambda value: isinstance(value, list) and all(map(_STRING.is_valid, value)), "a list of keys")
+_BALANCES: Final = _object_of(_INTEGER.is_valid, "accounts to integers")
+_VALUES: Final = _object_of(lambda text: isinstance(text, str | None), "keys to strings or null")
+_VERSIONS: Final = _object_of(_VERSION.is_valid, "keys to versions")
+_ENTRIES: Final = _list_of(_is_entry, "entries, each a list of a version, a time in milliseconds, and a string or null")
+_KEYS: Final = _list_of(_STRING.is_valid, "keys")
 _LEVEL: Final = _Rule(lambda value: value in list(Level), f"one of {', '.join(Level)}")
 _PROCESS: Final = _Rule(lambda value: type(value) in (str, int), "a string or an integer")
 
@@ -144,7 +140,6 @@ _OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
     OperationKind.PLAN: {"unknown": _KEYS},
 }
 """The rules for fields that an event may have, by operation kind."""
-_NO_FIELDS: Final[_RequiredFields] = {}
 
 
 def validate_event(event: Mapping[str, Any], builder: HistoryBuilder) -> dict[str, Any]:
@@ -166,11 +161,11 @@ def validate_event(event: Mapping[str, Any], builder: HistoryBuilder) -> dict[st
     for name in event.keys() & optional.keys():
         _check_field(event, name, optional[name])
     if kind == INVOKE:
-        _require_fields(event, _INVOCATION_FIELDS.get(normalized["op"], _NO_FIELDS))
+        _require_fields(event, _INVOCATION_FIELDS.get(normalized["op"], {}))
         if normalized["op"] in (OperationKind.ADD, OperationKind.READ_ALL):  # The level decides how a set is checked.
             _check_field({"level": Level.STRONG, **event}, "level", _LEVEL)
     elif kind == Outcome.OK:
-        _require_fields(event, _OK_FIELDS.get(builder.in_flight_kind(event["process"]) or "", _NO_FIELDS))
+        _require_fields(event, _OK_FIELDS.get(builder.in_flight_kind(event["process"]) or "", {}))
     return normalized
 
 

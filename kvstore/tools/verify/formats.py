@@ -121,13 +121,9 @@ def _etcd_event(text: str, line: int) -> RawEvent | None:
     A failed compare-and-set gets the outcome "conflict", because it saw a value other than the expected one. A read
     that timed out reveals nothing about the key. Jepsen's `:info` means that the outcome is unknown.
     """
-    match = _ETCD_LINE.fullmatch(text)
-    if match is None:
+    if (match := _ETCD_LINE.fullmatch(text)) is None:
         return None
-    process = match[1]
-    kind = match[2].lower()
-    function = match[3].lower()
-    value = match[4]
+    process, kind, function, value = match[1], match[2].lower(), match[3].lower(), match[4]
     event = {"process": _parse_etcd_value(process), "type": kind, "op": function, "key": ETCD_KEY, "at": float(line)}
     pair = _ETCD_PAIR.fullmatch(value)
     if function == "cas":
@@ -180,9 +176,8 @@ def _unescaped(text: str) -> str:
     return re.sub(r"\\(.)", lambda match: {"n": "\n", "t": "\t", "r": "\r"}.get(match[1], match[1]), text)
 
 
-FORMATS: Final[
-    Mapping[str, tuple[Callable[[str], Iterator[tuple[int, Any]]], Callable[[Any, int], RawEvent | None], str]]
-] = {
+_Format = tuple[Callable[[str], Iterator[tuple[int, Any]]], Callable[[Any, int], RawEvent | None], str]
+FORMATS: Final[Mapping[str, _Format]] = {
     "jsonl": (_json_values, _json_event, '{"process": 1, "type": "invoke", "op": "put", "key": "k", "value": "v"}'),
     "etcd": (_lines, _etcd_event, "INFO  jepsen.util - 1 :invoke :write 2 (or :cas [1 2])"),
     "kv": (_lines, _kv_event, '{:process 1, :type :invoke, :f :put, :key "k", :value "v"}'),

@@ -20,17 +20,20 @@ the outcome unknown.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from enum import StrEnum
 from functools import partialmethod
-from typing import IO, Any, Final, NamedTuple
+from operator import attrgetter
+from typing import IO, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 import orjson
 from msgspec import UNSET, UnsetType
 
 Process = int | str
+Item = TypeVar("Item")
+Group = TypeVar("Group", bound=Hashable)
 
 INVOKE: Final = "invoke"
 
@@ -182,6 +185,11 @@ class Operation(msgspec.Struct, frozen=True):
     """All other fields of the invocation and completion events, such as node, level, fence, ttl and error."""
 
     @property
+    def is_ok(self) -> bool:
+        """True if the operation took effect and its response was recorded."""
+        return self.outcome is Outcome.OK
+
+    @property
     def may_have_applied(self) -> bool:
         """True unless the outcome (fail or conflict) proves that the operation did not take effect."""
         return self.outcome not in (Outcome.FAIL, Outcome.CONFLICT)
@@ -235,10 +243,7 @@ class History:
 
     def by_key(self, *kinds: str) -> dict[str, list[Operation]]:
         """Return the operations of the given kinds, grouped by key."""
-        keys: dict[str, list[Operation]] = {}
-        for operation in self.of_kinds(*kinds):
-            keys.setdefault(operation.key, []).append(operation)
-        return keys
+        return group_by(self.of_kinds(*kinds), attrgetter("key"))
 
 
 class Recorder:
@@ -354,9 +359,7 @@ class HistoryBuilder:
         return History(self._operations, source, notes)
 
 
-KNOWN_FIELDS: Final = frozenset(
-    ("process", "type", "op", "key", "value", "expected", "version", "expected_version", "at")
-)
+KNOWN_FIELDS: Final = {"process", "type", "op", "key", "value", "expected", "version", "expected_version", "at"}
 """The event fields that have their own attribute in `Operation`. All other fields go into `Operation.extra`."""
 
 
@@ -417,6 +420,18 @@ def version_number(version: Any) -> int | None:
         return int(version, 16) if isinstance(version, str) else None
     except ValueError:
         return None
+
+
+def group_by(items: Iterable[Item], group_of: Callable[[Item], Group]) -> dict[Group, list[Item]]:
+    """Group items in their order. Unlike `itertools.groupby`, this does not require the items to be sorted."""
+    groups = defaultdict(list)
+    for item in items:
+        groups[group_of(item)].append(item)
+    return dict(groups)
+
+
+def with_unknown_outcome(operation: Operation) -> Operation:
+    return msgspec.structs.replace(operation, completed=None, end=None, outcome=Outcome.UNKNOWN)
 
 
 def sort_by_invocation(operations: Iterable[Operation]) -> tuple[Operation, ...]:

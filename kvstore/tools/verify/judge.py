@@ -26,10 +26,6 @@ from kvstore.tools.verify.history import History, Operation, OperationKind
 from kvstore.tools.verify.verdict import CheckResult, Verdict
 
 
-def _claims_a_session(operation: Operation) -> bool:
-    return "claims" in operation.extra
-
-
 def _has_kind(*kinds: OperationKind) -> Callable[[Operation], bool]:
     return lambda operation: operation.kind in kinds
 
@@ -37,14 +33,11 @@ def _has_kind(*kinds: OperationKind) -> Callable[[Operation], bool]:
 CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], CheckResult]]]] = (
     (_has_kind(OperationKind.ADD, OperationKind.READ_ALL), sets.check),
     (_has_kind(OperationKind.INCREMENT, OperationKind.COUNT), counters.check),
-    (
-        _has_kind(OperationKind.ACQUIRE, OperationKind.RENEW, OperationKind.RELEASE, OperationKind.FENCED_PUT),
-        locks.check,
-    ),
+    (_has_kind(*locks.LEASE_KINDS, OperationKind.FENCED_PUT), locks.check),
     (_has_kind(OperationKind.VOTE, OperationKind.RESULT), votes.check),
     (_has_kind(OperationKind.INSPECT), convergence.check),
     (write_order.has_agreeing_clocks, write_order.check),
-    (_claims_a_session, sessions.check),
+    (sessions.has_claims, sessions.check),
     (_has_kind(OperationKind.TRANSFER, OperationKind.AUDIT), bank.check),
     (_has_kind(OperationKind.REPEAT), idempotency.check),
     (watches.is_watch_operation, watches.check),

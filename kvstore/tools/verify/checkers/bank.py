@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvstore.tools.verify.checkers import sets
-from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, sort_by_invocation
+from kvstore.tools.verify.history import History, Operation, OperationKind, sort_by_invocation
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "bank"
@@ -28,7 +28,7 @@ def check(history: History) -> CheckResult:
     findings: list[Finding] = []
     for key, operations in banks.items():
         transfers = {str(op.argument): op for op in operations if op.kind == OperationKind.TRANSFER}
-        audits = [op for op in operations if op.kind == OperationKind.AUDIT and op.outcome is Outcome.OK]
+        audits = [op for op in operations if op.kind == OperationKind.AUDIT and op.is_ok]
         for audit in audits:
             if (problem := _audit_problem(audit, transfers)) is not None:
                 message = f"An audit of bank {key!r} shows {audit.extra['balances']}: {problem}."
@@ -37,14 +37,9 @@ def check(history: History) -> CheckResult:
         findings += _incomparable_audits(key, audits)
         findings += islice(_skipped_transfers(key, audits, transfers), 1)
     ledger_result = sets.check(history, OperationKind.TRANSFER, OperationKind.AUDIT)
-    findings += [
-        replace(
-            finding,
-            check=NAME,
-            message=f"In the ledger, which is checked as a set of transfer names: {finding.message}",
-        )
-        for finding in ledger_result.findings
-    ]
+    for finding in ledger_result.findings:
+        message = f"In the ledger, which is checked as a set of transfer names: {finding.message}"
+        findings.append(replace(finding, check=NAME, message=message))
     notes = [f"bank {key!r} was never audited" for key in ledger_result.undecided]
     return make_result(NAME, findings, banks.values(), undecided=ledger_result.undecided, notes=notes)
 
@@ -68,7 +63,7 @@ def _audit_problem(audit: Operation, transfers: Mapping[str, Operation]) -> str 
 def _skipped_transfers(key: str, audits: Sequence[Operation], transfers: Mapping[str, Operation]) -> Iterable[Finding]:
     """Report audits that show a transfer, but lack one that was acknowledged before that transfer began."""
     acknowledged = sorted(
-        (item for item in transfers.items() if item[1].outcome is Outcome.OK), key=lambda item: item[1].completed or 0
+        (item for item in transfers.items() if item[1].is_ok), key=lambda item: item[1].completed or 0
     )
     for audit in audits:
         shown = transfers.keys() & map(str, audit.result)

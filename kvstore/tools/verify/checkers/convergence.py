@@ -8,12 +8,13 @@ acknowledged write may be newer than the one that the replicas hold.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from itertools import chain
+from typing import Final
 
 from msgspec import UNSET
 
 from kvstore.tools.verify.checkers.linearizability.translation import WEAK, WRITES
-from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, version_number
+from kvstore.tools.verify.history import History, Operation, OperationKind, group_by, version_number
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "convergence"
@@ -21,7 +22,7 @@ NAME: Final = "convergence"
 
 def check(history: History) -> CheckResult:
     """Check that all replicas hold the same value at the end, for every key whose replicas were read individually."""
-    succeeded = History(operation for operation in history if operation.outcome is Outcome.OK)
+    succeeded = History(operation for operation in history if operation.is_ok)
     inspected = succeeded.by_key(OperationKind.INSPECT)
     writes = history.by_key(*WRITES)
     findings: list[Finding] = []
@@ -32,18 +33,14 @@ def check(history: History) -> CheckResult:
             undecided.append(key)
         winner = next(iter(replicas.values()))
         written = writes.get(key, ())
-        findings += _diverged(key, replicas) or [
-            *_never_written(key, winner, written),
-            *_lost_newer_write(key, winner, written),
-        ]
+        wrong_winner = chain(_never_written(key, winner, written), _lost_newer_write(key, winner, written))
+        findings += _diverged(key, replicas) or wrong_winner
     notes = (f"fewer than two replicas responded for {len(undecided)} keys",) if undecided else ()
     return make_result(NAME, findings, inspected.values(), undecided=undecided, notes=notes)
 
 
 def _diverged(key: str, replicas: Mapping[str, Operation]) -> list[Finding]:
-    groups: dict[str, list[str]] = {}
-    for node, operation in replicas.items():
-        groups.setdefault(_describe_replica(operation), []).append(node)
+    groups = group_by(replicas, lambda node: _describe_replica(replicas[node]))
     if len(groups) < 2:
         return []
     summary = "; ".join(f"{' and '.join(sorted(nodes))}: {held}" for held, nodes in groups.items())
@@ -70,9 +67,7 @@ def _lost_newer_write(key: str, winner: Operation, writes: Sequence[Operation]) 
     winning_version = version_number(winner.version)
     if winning_version is None or any(op.kind not in WEAK for op in writes):
         return
-    newest = max(
-        ((version_number(op.version) or -1, op.invoked, op) for op in writes if op.outcome is Outcome.OK), default=None
-    )
+    newest = max(((version_number(op.version) or -1, op.invoked, op) for op in writes if op.is_ok), default=None)
     if newest is not None and newest[0] > winning_version:
         message = f"An acknowledged write of {key!r} was lost to an older one: {newest[2].version} was acknowledged, "
         message += f"and all replicas hold {_describe_replica(winner)}."
@@ -80,7 +75,7 @@ def _lost_newer_write(key: str, winner: Operation, writes: Sequence[Operation]) 
 
 
 def _describe_replica(operation: Operation) -> str:
-    parts: list[Any] = []
+    parts: list[str] = []
     if operation.result is not UNSET:
         parts.append("nothing" if operation.result is None else repr(operation.result))
     if operation.version is not UNSET:

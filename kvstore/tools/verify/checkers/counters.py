@@ -15,14 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
-from kvstore.tools.verify.history import (
-    History,
-    Operation,
-    OperationKind,
-    Outcome,
-    sort_by_invocation,
-    with_highest_predecessor,
-)
+from kvstore.tools.verify.history import History, Operation, OperationKind, sort_by_invocation, with_highest_predecessor
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "counter"
@@ -40,8 +33,8 @@ def check(history: History) -> CheckResult:
     unread: list[str] = []
     for key, operations in counters.items():
         increments = [op for op in operations if op.kind == OperationKind.INCREMENT and op.may_have_applied]
-        reads = [op for op in operations if op.kind == OperationKind.COUNT and op.outcome is Outcome.OK]
-        summed = [op for op in increments if op.outcome is Outcome.OK and "sum" in op.extra]
+        reads = [op for op in operations if op.kind == OperationKind.COUNT and op.is_ok]
+        summed = [op for op in increments if op.is_ok and "sum" in op.extra]
         reads += summed
         findings += [*_out_of_bounds(key, increments, reads), *_beyond_limit(key, summed)]
         if all(op.argument >= 0 for op in increments):
@@ -86,23 +79,15 @@ def _out_of_bounds(key: str, increments: Sequence[Operation], reads: Sequence[Op
         message = f"Counter {key!r} was read as {seen}, which is {problem}. "
         message += f"The value must be between {low} (acknowledged increments) and {high} (attempted increments)."
         shown = [op for op in increments if op.invoked < ended and op is not read][-SHOWN_MAX:]
-        yield Finding(
-            NAME,
-            key,
-            message,
-            (*shown, read),
-            is_minimal=False,
-            details={"read": seen, "low": low, "high": high},
-        )
+        details = {"read": seen, "low": low, "high": high}
+        yield Finding(NAME, key, message, (*shown, read), is_minimal=False, details=details)
 
 
 def _decreasing_reads(key: str, reads: Sequence[Operation]) -> Iterable[Finding]:
     """Report each read of a counter that returned less than an earlier, already completed read."""
     for read, highest in with_highest_predecessor(reads, _observed_value):
-        if highest is not None and _observed_value(read) < _observed_value(highest):
-            message = (
-                f"Counter {key!r} decreased: {_observed_value(highest)} was read, and {_observed_value(read)} later."
-            )
+        if highest is not None and (later := _observed_value(read)) < (earlier := _observed_value(highest)):
+            message = f"Counter {key!r} decreased: {earlier} was read, and {later} later."
             yield Finding(NAME, key, message, (highest, read))
 
 
@@ -116,9 +101,5 @@ def _overlapping_sums(key: str, summed: Sequence[Operation]) -> Iterable[Finding
 def _beyond_limit(key: str, summed: Sequence[Operation]) -> Iterable[Finding]:
     for op in summed:
         if "max" in op.extra and _observed_value(op) > op.extra["max"]:
-            yield Finding(
-                NAME,
-                key,
-                f"Counter {key!r} reached {_observed_value(op)}, above its limit of {op.extra['max']}.",
-                (op,),
-            )
+            message = f"Counter {key!r} reached {_observed_value(op)}, above its limit of {op.extra['max']}."
+            yield Finding(NAME, key, message, (op,))

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final
 
 from kvstore.api.text_values import seconds
@@ -23,6 +23,7 @@ from kvstore.tools.verify.history import (
     Operation,
     OperationKind,
     Outcome,
+    group_by,
     sort_by_invocation,
     with_highest_predecessor,
 )
@@ -30,15 +31,13 @@ from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "lock"
 FENCE: Final = "fence"
+LEASE_KINDS: Final = (OperationKind.ACQUIRE, OperationKind.RENEW, OperationKind.RELEASE)
 
 
 def check(history: History, *, margin_s: float = 0.0) -> CheckResult:
     """Check every lock and every key with fenced writes. A lease may end `margin_s` early, to allow for clock drift."""
-    locks = history.by_key(OperationKind.ACQUIRE, OperationKind.RENEW, OperationKind.RELEASE)
-    guarded: dict[tuple[str, str], list[Operation]] = {}
-    for operation in history.of_kinds(OperationKind.FENCED_PUT):
-        lock = str(operation.extra.get("lock", ""))
-        guarded.setdefault((lock, operation.key), []).append(operation)
+    locks = history.by_key(*LEASE_KINDS)
+    guarded = group_by(history.of_kinds(OperationKind.FENCED_PUT), lambda op: (str(op.extra.get("lock", "")), op.key))
     findings: list[Finding] = []
     granted = 0
     for name, operations in locks.items():
@@ -62,40 +61,35 @@ class _Grant:
     start: float
     end: float
     permits: int
-    evidence: list[Operation] = field(default_factory=list)
+    evidence: list[Operation]
     """The operation that acquired the lock, and the renewal or release that determined when its lease ended."""
     lost: Operation | None = None
     """The renewal, if any, that reported the lock as lost before the lease should have ended."""
 
 
 def _grants(operations: Sequence[Operation], margin_s: float) -> list[_Grant]:
-    grants: dict[int, _Grant] = {}
-    duplicates: list[_Grant] = []
+    grants = []
     for op in operations:
-        if op.kind != OperationKind.ACQUIRE or op.outcome is not Outcome.OK or op.end is None:
-            continue
-        end = op.start + _seconds(op.extra.get("ttl", op.argument)) - margin_s
-        grant = _Grant(op, _fence(op), op.end, end, int(op.extra.get("permits", 1)), [op])
-        if grant.fence in grants:
-            duplicates.append(grant)
-        else:
-            grants[grant.fence] = grant
+        if op.kind == OperationKind.ACQUIRE and op.is_ok and op.end is not None:
+            end = op.start + _seconds(op.extra.get("ttl", op.argument)) - margin_s
+            grants.append(_Grant(op, _fence(op), op.end, end, int(op.extra.get("permits", 1)), [op]))
+    first_grants = {grant.fence: grant for grant in reversed(grants)}
     for op in operations:
-        held = grants.get(op.extra.get("fence", -1))
+        held = first_grants.get(op.extra.get("fence", -1))
         if op.kind == OperationKind.ACQUIRE or held is None:
             continue
         if op.kind == OperationKind.RELEASE:
             if op.start < held.end:
                 held.end = op.start
                 held.evidence = [held.acquire, op]
-        elif op.outcome is Outcome.OK:
+        elif op.is_ok:
             ttl = op.extra.get("ttl", held.acquire.extra.get("ttl", held.acquire.argument))
             held.end = max(held.end, op.start + _seconds(ttl) - margin_s)
             held.evidence = [held.acquire, op]
         elif op.outcome is Outcome.CONFLICT and op.end is not None and op.end < held.end:
             held.lost = op
             held.end = op.end
-    return sorted([*grants.values(), *duplicates], key=lambda grant: grant.acquire.invoked)
+    return sorted(grants, key=lambda grant: grant.acquire.invoked)
 
 
 def _fence(operation: Operation) -> int:
@@ -121,10 +115,8 @@ def _overlaps(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
             until = min(other.end for other in holding)
             holders = " and ".join(f"process {other.acquire.process} (fence {other.fence})" for other in holding)
             message = f"Lock {name!r} was held by {holders} at once, from {grant.start:.3f} to {until:.3f} s."
-            shown = [op for other in holding for op in other.evidence]
-            yield Finding(
-                NAME, name, message, sort_by_invocation(shown), details={"fences": [other.fence for other in holding]}
-            )
+            shown = sort_by_invocation(op for other in holding for op in other.evidence)
+            yield Finding(NAME, name, message, shown, details={"fences": [other.fence for other in holding]})
 
 
 def _ended_early(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
@@ -132,9 +124,8 @@ def _ended_early(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
         if grant.lost is not None:
             message = f"The lease of lock {name!r} with fence {grant.fence} ended early: the lock was reported as "
             message += f"lost at {grant.lost.end or 0:.3f} s, before its TTL had passed."
-            yield Finding(
-                NAME, name, message, sort_by_invocation([*grant.evidence, grant.lost]), details={"fence": grant.fence}
-            )
+            shown = sort_by_invocation([*grant.evidence, grant.lost])
+            yield Finding(NAME, name, message, shown, details={"fence": grant.fence})
 
 
 def _fence_order(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
@@ -151,7 +142,7 @@ def _fence_order(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
 
 
 def _stale_writes(lock: str, key: str, writes: Sequence[Operation]) -> Iterable[Finding]:
-    for write, highest in with_highest_predecessor([write for write in writes if write.outcome is Outcome.OK], _fence):
+    for write, highest in with_highest_predecessor([write for write in writes if write.is_ok], _fence):
         if highest is not None and _fence(write) < _fence(highest):
             late = _fence(write)
             first = _fence(highest)

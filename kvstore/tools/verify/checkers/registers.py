@@ -25,14 +25,8 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.tools.verify.checkers.linearizability.search import Search
-from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step
-from kvstore.tools.verify.checkers.linearizability.translation import (
-    KINDS,
-    STRONG,
-    Translation,
-    has_observation,
-    simplify,
-)
+from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step, simplify
+from kvstore.tools.verify.checkers.linearizability.translation import KINDS, STRONG, Translation, has_observation
 from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
@@ -191,12 +185,10 @@ def _unexplained_finding(operations: Sequence[Operation]) -> Finding:
 
 
 def _notes(keys: Mapping[str, Sequence[Operation]]) -> tuple[str, ...]:
-    everything = [operation for operations in keys.values() for operation in operations]
-    if not everything:
+    if not keys:
         return ("there are no operations on registers",)
-    if not any(
-        operation.outcome in (Outcome.OK, Outcome.CONFLICT) and has_observation(operation) for operation in everything
-    ):
+    answered = (op for operations in keys.values() for op in operations if op.outcome in (Outcome.OK, Outcome.CONFLICT))
+    if not any(map(has_observation, answered)):
         return ("no read or conflict returned a value or version, so linearizability was not really tested",)
     return ()
 

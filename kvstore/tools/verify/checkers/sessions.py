@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec import UNSET
 
-from kvstore.tools.verify.checkers.linearizability.translation import WRITES
-from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, Process, version_number
+from kvstore.tools.verify.checkers.linearizability.translation import WRITES, written_value
+from kvstore.tools.verify.history import History, Operation, OperationKind, group_by, version_number
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "session"
@@ -26,20 +26,18 @@ It is above every real version, so such a read never counts as stale.
 """
 
 
+def has_claims(operation: Operation) -> bool:
+    return "claims" in operation.extra
+
+
 def check(history: History) -> CheckResult:
     """Check read-your-writes and monotonic reads for each client whose reads are recorded with those guarantees."""
-    sessions: dict[tuple[Process, str], list[Operation]] = {}
-    deleted: set[str] = set()
-    for operation in history.of_kinds(OperationKind.READ, OperationKind.WEAK_READ, *WRITES):
-        sessions.setdefault((operation.process, operation.key), []).append(operation)
-        is_delete = operation.kind in (OperationKind.DELETE, OperationKind.WEAK_DELETE)
-        if operation.kind in WRITES and (is_delete or operation.argument is None or "ttl" in operation.extra):
-            deleted.add(operation.key)
-    findings: list[Finding] = []
-    claiming = {session: ops for session, ops in sessions.items() if any("claims" in op.extra for op in ops)}
-    for (_, key), operations in claiming.items():
-        findings += _findings(operations, key in deleted)
-    return make_result(NAME, findings, claiming.values())
+    operations = history.of_kinds(OperationKind.READ, OperationKind.WEAK_READ, *WRITES)
+    deleted = {op.key for op in operations if op.kind in WRITES and (written_value(op) is None or "ttl" in op.extra)}
+    sessions = group_by(operations, lambda op: (op.process, op.key)).values()
+    claiming = [session for session in sessions if any(map(has_claims, session))]
+    findings = [finding for session in claiming for finding in _findings(session, session[0].key in deleted)]
+    return make_result(NAME, findings, claiming)
 
 
 def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable[Finding]:
@@ -48,7 +46,7 @@ def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable
     read_rank = write_rank = -1
     for op in operations:
         rank = _version_rank(op, may_be_deleted)
-        if op.outcome is not Outcome.OK or rank is None:
+        if not op.is_ok or rank is None:
             continue
         if op.kind in WRITES:
             if rank >= write_rank:
@@ -58,12 +56,8 @@ def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable
         claims = op.extra.get("claims", ())
         description = f"Process {op.process} read version {op.version} of {op.key!r}"
         if MONOTONIC_READS in claims and newest_read is not None and rank < read_rank:
-            yield Finding(
-                NAME,
-                op.key,
-                f"{description} after it had read version {newest_read.version}, which is newer.",
-                (newest_read, op),
-            )
+            message = f"{description} after it had read version {newest_read.version}, which is newer."
+            yield Finding(NAME, op.key, message, (newest_read, op))
         if READ_YOUR_WRITES in claims and newest_write is not None and rank < write_rank:
             message = f"{description} after it had written version {newest_write.version} itself, which is newer."
             yield Finding(NAME, op.key, message, (newest_write, op))
@@ -74,8 +68,7 @@ def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable
 
 def _version_rank(operation: Operation, may_be_deleted: bool) -> int | None:
     """Return the version that an operation read or wrote as a comparable number, or None if none was recorded."""
-    if operation.kind not in WRITES and (
-        operation.version is None or (operation.version is UNSET and operation.result is None)
-    ):
+    is_absent = operation.version is None or (operation.version is UNSET and operation.result is None)
+    if is_absent and operation.kind not in WRITES:
         return DELETED if may_be_deleted else -1
     return version_number(operation.version)

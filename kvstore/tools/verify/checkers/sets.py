@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from msgspec import UNSET
 
-from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, sort_by_invocation
+from kvstore.tools.verify.history import History, Operation, OperationKind, sort_by_invocation
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "set"
@@ -45,7 +45,7 @@ def check(
         for op in operations:
             if op.kind == adding and op.may_have_applied:
                 adds.setdefault(_hashable(op.argument), op)
-            elif op.outcome is Outcome.OK and isinstance(op.result, list):
+            elif op.is_ok and isinstance(op.result, list):
                 reads.append((op, set(map(_hashable, op.result))))
         if not reads:
             unread.append(key)
@@ -60,12 +60,8 @@ def check(
 def _unexpected(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Iterable[Finding]:
     """Yield a finding for each read that returned a duplicate element, or an element that no client had added."""
     for read, shown in reads:
-        early = [
-            element
-            for element in sorted(shown, key=repr)
-            if element not in adds or adds[element].invoked > (read.completed or 0)
-        ]
-        if early:
+        ended = read.completed or 0
+        if early := sorted((each for each in shown if each not in adds or adds[each].invoked > ended), key=repr):
             message = f"A read of set {key!r} shows {_describe_elements(early)}, which no client had added."
             yield Finding(NAME, key, message, (read,), details={"strangers": early})
         if len(read.result) > len(shown):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, sort_by_invocation
+from kvstore.tools.verify.history import History, Operation, OperationKind, sort_by_invocation
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "vote"
@@ -14,18 +14,15 @@ NAME: Final = "vote"
 def check(history: History) -> CheckResult:
     """Check the proposals and results of every vote in the history."""
     votes = history.by_key(OperationKind.VOTE, OperationKind.RESULT)
-    findings: list[Finding] = []
-    response_count = 0
-    for name, operations in votes.items():
-        responses = [op for op in operations if op.outcome is Outcome.OK]
-        response_count += len(responses)
-        findings += _findings(name, operations, responses)
-    notes = () if response_count or not votes else ("no vote request succeeded",)
-    undecided = () if response_count else tuple(votes)
+    findings = [finding for name, operations in votes.items() for finding in _findings(name, operations)]
+    has_response = any(op.is_ok for operations in votes.values() for op in operations)
+    notes = () if has_response or not votes else ("no vote request succeeded",)
+    undecided = () if has_response else tuple(votes)
     return make_result(NAME, findings, votes.values(), undecided=undecided, notes=notes)
 
 
-def _findings(name: str, operations: Sequence[Operation], responses: Sequence[Operation]) -> Iterable[Finding]:
+def _findings(name: str, operations: Sequence[Operation]) -> Iterable[Finding]:
+    responses = [op for op in operations if op.is_ok]
     first: dict[Any, Operation] = {}
     for response in sorted(responses, key=lambda op: op.completed or 0):
         if isinstance(response.result, str | int):

@@ -11,7 +11,14 @@ from itertools import pairwise
 from typing import Final
 
 from kvstore.tools.verify.describe import describe_value
-from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, sort_by_invocation, version_number
+from kvstore.tools.verify.history import (
+    History,
+    Operation,
+    OperationKind,
+    group_by,
+    sort_by_invocation,
+    version_number,
+)
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "watch"
@@ -20,18 +27,13 @@ WRITES: Final = (OperationKind.PUT, OperationKind.WEAK_PUT, OperationKind.CAS, O
 
 def is_watch_operation(operation: Operation) -> bool:
     """Return True for a watch event, or for a final read that checks whether a watcher received a key's last value."""
-    return (
-        operation.kind in (OperationKind.EVENT, OperationKind.READ)
-        and "watcher" in operation.extra
-        and operation.outcome is Outcome.OK
-    )
+    is_observation = operation.kind in (OperationKind.EVENT, OperationKind.READ)
+    return is_observation and "watcher" in operation.extra and operation.is_ok
 
 
 def check(history: History) -> CheckResult:
     """Check the events that each watcher received for each key."""
-    watched: dict[tuple[str, str], list[Operation]] = {}
-    for operation in filter(is_watch_operation, history):
-        watched.setdefault((str(operation.extra["watcher"]), operation.key), []).append(operation)
+    watched = group_by(filter(is_watch_operation, history), lambda op: (str(op.extra["watcher"]), op.key))
     writes = history.by_key(*WRITES)
     findings = [
         Finding(NAME, key, f"Watcher {watcher} of {key!r} {problem}.", sort_by_invocation(shown))
@@ -58,10 +60,8 @@ def _violations(operations: Sequence[Operation], writes: Sequence[Operation]) ->
     for read in (op for op in operations if op.kind == OperationKind.READ):
         last = [event for event in events if (event.completed or 0) < (read.completed or 0)][-1:]
         if (known := last[0].result if last else None) != read.result:
-            yield (
-                f"last received {describe_value(known)}, but the final state is {describe_value(read.result)}",
-                [*last, read],
-            )
+            problem = f"last received {describe_value(known)}, but the final state is {describe_value(read.result)}"
+            yield problem, [*last, read]
 
 
 def _rank(event: Operation) -> tuple[int, bool]:

@@ -10,9 +10,13 @@ import math
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec import structs
-
-from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, with_highest_predecessor
+from kvstore.tools.verify.history import (
+    History,
+    Operation,
+    OperationKind,
+    with_highest_predecessor,
+    with_unknown_outcome,
+)
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "weak-changes"
@@ -25,26 +29,16 @@ def is_weak_change(operation: Operation) -> bool:
 def excuse_losses(history: History) -> History:
     """Return the history with the outcome unknown for each acknowledged change that may never have left its node."""
     excused = _excused(history)
-    return History(
-        (
-            structs.replace(op, outcome=Outcome.UNKNOWN, completed=None, end=None) if op.invoked in excused else op
-            for op in history
-        ),
-        history.source,
-        history.notes,
-    )
+    operations = (with_unknown_outcome(op) if op.invoked in excused else op for op in history)
+    return History(operations, history.source, history.notes)
 
 
 def check(history: History) -> CheckResult:
     """Check that an append comes after those that its node had acknowledged before it began."""
     changes = History(filter(is_weak_change, history))
     appends = changes.by_key(OperationKind.ADD)
-    findings = [
-        finding
-        for read in history.of_kinds(OperationKind.READ_ALL)
-        if read.outcome is Outcome.OK
-        for finding in _out_of_order(appends.get(read.key, []), read)
-    ]
+    reads = [read for read in history.of_kinds(OperationKind.READ_ALL) if read.is_ok]
+    findings = [finding for read in reads for finding in _out_of_order(appends.get(read.key, []), read)]
     excused = len(_excused(history))
     notes = [f"{excused} weak changes were allowed to be missing, because their node was lost"] if excused else []
     return make_result(NAME, findings, changes.by_key(OperationKind.ADD, OperationKind.INCREMENT).values(), notes=notes)
@@ -52,7 +46,7 @@ def check(history: History) -> CheckResult:
 
 def _out_of_order(appends: list[Operation], read: Operation) -> Iterator[Finding]:
     positions = {str(element): position for position, element in enumerate(read.result)}
-    shown = [op for op in appends if op.outcome is Outcome.OK and "node" in op.extra and str(op.argument) in positions]
+    shown = [op for op in appends if op.is_ok and "node" in op.extra and str(op.argument) in positions]
     for node in sorted({str(op.extra["node"]) for op in shown}):
         own = (op for op in shown if str(op.extra["node"]) == node)
         for later, earlier in with_highest_predecessor(own, lambda op: positions[str(op.argument)]):
@@ -67,7 +61,7 @@ def _excused(history: History) -> set[int]:
 
     A change without a `node` comes from a client that fails over, so it may have been in any outbox.
     """
-    acknowledged = [op for op in history if is_weak_change(op) and op.outcome is Outcome.OK]
+    acknowledged = [op for op in history if is_weak_change(op) and op.is_ok]
     return {
         op.invoked
         for node, drained, lost in _losses(history)

@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec import UNSET
 
-from kvstore.tools.verify.checkers.linearizability.translation import WEAK, WRITES
-from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, version_number
+from kvstore.tools.verify.checkers.linearizability.translation import WEAK, WRITES, written_value
+from kvstore.tools.verify.history import History, Operation, OperationKind, version_number
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "write-order"
@@ -35,10 +35,10 @@ def check(history: History) -> CheckResult:
 def _findings(operations: Sequence[Operation]) -> Iterator[Finding]:
     writes = [op for op in operations if op.kind in WRITES and op.may_have_applied]
     for read in operations:
-        if read.kind != OperationKind.READ or read.outcome is not Outcome.OK or read.result is UNSET:
+        if read.kind != OperationKind.READ or not read.is_ok or read.result is UNSET:
             continue
         # Several writes can explain one result, as two deletes do. The rule must then exclude all of them.
-        sources = [op for op in writes if op.invoked < (read.completed or 0) and _written_value(op) == read.result]
+        sources = [op for op in writes if op.invoked < (read.completed or 0) and written_value(op) == read.result]
         for later in writes if sources else ():
             has_finished = later.completed is not None and later.completed < read.invoked
             if has_finished and later.kind in UNCONDITIONAL and all(_wrongly_wins(op, later) for op in sources):
@@ -49,10 +49,6 @@ def _findings(operations: Sequence[Operation]) -> Iterator[Finding]:
                     f"but a strong read then returned the result of the {earlier.kind}."
                 )
                 yield Finding(NAME, read.key, message, (earlier, later, read))
-
-
-def _written_value(write: Operation) -> object:
-    return None if write.kind in (OperationKind.DELETE, OperationKind.WEAK_DELETE) else write.argument
 
 
 def _wrongly_wins(earlier: Operation, later: Operation) -> bool:

@@ -23,14 +23,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-import msgspec
 from msgspec import UNSET
 
 from kvstore.tools.verify.checkers.linearizability.steps import steps_leading_to
-from kvstore.tools.verify.checkers.linearizability.translation import Translation, is_optional, is_relevant
+from kvstore.tools.verify.checkers.linearizability.translation import Translation, is_observer, is_optional, is_relevant
 from kvstore.tools.verify.checkers.registers import NAME
 from kvstore.tools.verify.describe import describe_operation
-from kvstore.tools.verify.history import Operation, OperationKind, Outcome
+from kvstore.tools.verify.history import Operation, OperationKind, with_unknown_outcome
 from kvstore.tools.verify.verdict import Finding
 
 TRIAL_STEPS: Final = 5_000
@@ -94,18 +93,14 @@ def explain_register(operations: Sequence[Operation], initial: Any, stuck_at: in
     if trials.is_linearizable(prefix, any_initial_state=False):
         prefix = list(operations)
     shown = _minimize_suspects(prefix, trials)
-    any_initial_state = False
     if not shown and len(prefix) <= LONG_HISTORY:
         shown = _minimize(prefix, trials, any_initial_state=False)
-    if not shown or len(shown) > SHORT_COUNTEREXAMPLE:
-        latest = _shortest_failing_suffix(prefix, trials)
-        if latest is not None:
-            fewer = _minimize(latest, trials, any_initial_state=True)
-            if not shown or len(fewer) < len(shown):
-                shown = fewer
-                any_initial_state = True
-    shown = shown or prefix
-    return _finding(operations, shown, trials, any_initial_state)
+    is_short = 0 < len(shown) <= SHORT_COUNTEREXAMPLE
+    if not is_short and (latest := _shortest_failing_suffix(prefix, trials)) is not None:
+        fewer = _minimize(latest, trials, any_initial_state=True)
+        if not shown or len(fewer) < len(shown):
+            return _finding(operations, fewer or prefix, trials, any_initial_state=True)
+    return _finding(operations, shown or prefix, trials, any_initial_state=False)
 
 
 def _minimize_suspects(operations: Sequence[Operation], trials: _Trials) -> list[Operation]:
@@ -142,23 +137,18 @@ def suffix_since(operations: Iterable[Operation], position: int) -> list[Operati
     return _drop_completions(remaining, lambda operation: operation.invoked >= position or is_optional(operation))
 
 
-def _drop_completions(
-    operations: Iterable[Operation], keeps_completion: Callable[[Operation], bool]
-) -> list[Operation]:
-    """Treat each operation as if it never got a response, unless `keeps_completion` returns True for it."""
-    converted = (
-        operation if keeps_completion(operation) else without_completion(operation) for operation in operations
-    )
-    return [operation for operation in converted if operation is not None]
+def _drop_completions(operations: Iterable[Operation], keeps: Callable[[Operation], bool]) -> list[Operation]:
+    """Treat each operation as if it never got a response, unless `keeps` returns True for it.
 
-
-def without_completion(operation: Operation) -> Operation | None:
-    """Return a write as if its outcome were unknown. Return None for an operation that changed nothing."""
-    if operation.kind == OperationKind.READ or operation.outcome in (Outcome.CONFLICT, Outcome.FAIL):
-        return None
-    if operation.is_open:
-        return operation
-    return msgspec.structs.replace(operation, completed=None, end=None, outcome=Outcome.UNKNOWN)
+    Such a write gets an unknown outcome, and an operation that changed nothing is dropped.
+    """
+    converted = []
+    for operation in operations:
+        if keeps(operation):
+            converted.append(operation)
+        elif operation.kind != OperationKind.READ and operation.may_have_applied:
+            converted.append(with_unknown_outcome(operation))
+    return converted
 
 
 def _shortest_failing_suffix(operations: Sequence[Operation], trials: _Trials) -> list[Operation] | None:
@@ -188,12 +178,7 @@ def _minimize(operations: Sequence[Operation], trials: _Trials, any_initial_stat
     while True:
         translation = Translation(remaining, trials.initial, any_initial_state=any_initial_state)
         remaining = useful = translation.operations
-        unobserved = {op.invoked for op in translation.unobserved}
-        removable = [
-            op.invoked
-            for op in reversed(useful)
-            if op.kind == OperationKind.READ or op.outcome is Outcome.CONFLICT or op.invoked in unobserved
-        ]
+        removable = [op.invoked for op in reversed(useful) if is_observer(op) or op.invoked in translation.unobserved]
         for start in range(0, len(removable), chunk_size):
             removed = set(removable[start : start + chunk_size])
             fewer = [operation for operation in remaining if operation.invoked not in removed]
@@ -209,9 +194,7 @@ def _finding(
 ) -> Finding:
     original = {operation.invoked: operation for operation in operations}
     recorded = tuple(original[operation.invoked] for operation in sorted(shown, key=lambda op: op.invoked))
-    key = operations[0].key
-    unwritten = _unwritten_read(operations, shown)
-    if unwritten is not None:
+    if (unwritten := _unwritten_read(operations, shown)) is not None:
         message = f"{describe_operation(unwritten)}, but no client had written that value."
         recorded = (unwritten,)
         any_initial_state = False
@@ -224,7 +207,7 @@ def _finding(
         "any_beginning": any_initial_state,
         "answer_not_needed": [op.invoked for op in shown if op.is_open and not original[op.invoked].is_open],
     }
-    return Finding(NAME, key, message, recorded, is_minimal=not trials.is_exhausted, details=details)
+    return Finding(NAME, operations[0].key, message, recorded, is_minimal=not trials.is_exhausted, details=details)
 
 
 def _unwritten_read(operations: Sequence[Operation], shown: Sequence[Operation]) -> Operation | None:

@@ -22,7 +22,7 @@ from kvstore.tools.verify.describe import (
     format_time,
     table_rows,
 )
-from kvstore.tools.verify.history import Operation, OperationKind, Outcome
+from kvstore.tools.verify.history import Operation, OperationKind, Outcome, group_by
 from kvstore.tools.verify.verdict import CheckResult, Finding
 
 FINDINGS_MAX: Final = 20
@@ -34,17 +34,15 @@ LABEL_CHARS_MAX: Final = 30
 
 Longer ones are cut, because a label widens its bar.
 """
-_LABELED_WITH_RESULT: Final = frozenset(
-    (
-        OperationKind.READ,
-        OperationKind.WEAK_READ,
-        OperationKind.READ_ALL,
-        OperationKind.COUNT,
-        OperationKind.RESULT,
-        OperationKind.VOTE,
-        OperationKind.INSPECT,
-        OperationKind.ACQUIRE,
-    )
+_LABELED_WITH_RESULT: Final = (
+    OperationKind.READ,
+    OperationKind.WEAK_READ,
+    OperationKind.READ_ALL,
+    OperationKind.COUNT,
+    OperationKind.RESULT,
+    OperationKind.VOTE,
+    OperationKind.INSPECT,
+    OperationKind.ACQUIRE,
 )
 """The kinds of operation, such as reads, whose label in the HTML timeline shows the result of a success too."""
 
@@ -59,11 +57,9 @@ def render_timeline(operations: Iterable[Operation], result: CheckResult, source
     `operations` is the whole history, from which concurrent operations are drawn for context.
     """
     findings = [finding for finding in result.findings if UNEXPLAINED not in finding.details][:FINDINGS_MAX]
-    by_key: dict[str, list[Operation]] = {finding.key: [] for finding in findings}
-    for operation in operations:
-        if operation.key in by_key:
-            by_key[operation.key].append(operation)
-    drawn = json.dumps([_finding_data(finding, by_key[finding.key]) for finding in findings], default=str)
+    keys = {finding.key for finding in findings}
+    by_key = group_by((op for op in operations if op.key in keys), lambda op: op.key)
+    drawn = json.dumps([_finding_data(finding, by_key.get(finding.key, ())) for finding in findings], default=str)
     hidden = len(result.findings) - len(findings)
     where = f" in <code>{escape(source)}</code>" if source else ""
     summary = f"{_count(result.operations, 'operation')} on {_count(result.keys, 'key')}: {result.check}."
@@ -91,9 +87,7 @@ def _finding_data(finding: Finding, key_operations: Sequence[Operation]) -> dict
         "message": finding.message,
         "operations": [_bar_data(operation, numbers.get(operation.invoked)) for operation in by_process],
         "columns": COLUMNS,
-        "rows": [
-            [operation.invoked, *row] for operation, row in zip(finding.operations, table_rows(finding), strict=True)
-        ],
+        "rows": [[op.invoked, *row] for op, row in zip(finding.operations, table_rows(finding), strict=True)],
     }
 
 

@@ -11,7 +11,7 @@ from typing import Final
 from kvstore.tools.verify.checkers.key_history.changes import ChangeLog
 from kvstore.tools.verify.checkers.key_history.entries import entry_problems, time_problems
 from kvstore.tools.verify.checkers.key_history.plans import plan_problems
-from kvstore.tools.verify.history import History, OperationKind, Outcome, sort_by_invocation
+from kvstore.tools.verify.history import History, OperationKind, sort_by_invocation
 from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "history"
@@ -28,7 +28,7 @@ def check(history: History) -> CheckResult:
     """Check that the entries equal the acknowledged changes, and that each plan restores a state that existed."""
     log = ChangeLog(history)
     findings = []
-    reads = [read for read in history.of_kinds(OperationKind.ENTRIES, OperationKind.PLAN) if read.outcome is Outcome.OK]
+    reads = [read for read in history.of_kinds(OperationKind.ENTRIES, OperationKind.PLAN) if read.is_ok]
     for read in reads:
         is_plan = read.kind == OperationKind.PLAN
         problems = [*plan_problems(log, read)] if is_plan else [*entry_problems(log, read), *time_problems(log, read)]

@@ -24,12 +24,7 @@ def plan_problems(log: ChangeLog, plan: Operation) -> Iterator[Problem]:
             yield f"The plan gives {key!r} the value {describe_value(value)}, which it never had.", []
             return
         writers[key] = change
-    due = [
-        change
-        for key in plan.result
-        for change in log.by_key.get(key, ())
-        if change.time_ms is not None and change.time_ms <= plan.argument
-    ]
+    due = [change for key in plan.result for change in log.by_key.get(key, ()) if _is_due(change, plan)]
     for change in _with_predecessors(log, plan, [*writers.values(), *due]):
         if change.time_ms is not None and change.time_ms > plan.argument:
             yield f"The plan for the time {plan.argument} includes a change of the time {change.time_ms}.", [change]
@@ -43,6 +38,11 @@ def plan_problems(log: ChangeLog, plan: Operation) -> Iterator[Problem]:
     for key in plan.extra.get("unknown", ()):
         if (change := _certainly_kept(log, plan, key)) is not None:
             yield f"The plan reports {key!r} as unknown, although its history must reach back far enough.", [change]
+
+
+def _is_due(change: Change, plan: Operation) -> bool:
+    """Return True if the change is known to be no later than the plan's time."""
+    return change.time_ms is not None and change.time_ms <= plan.argument
 
 
 def _with_predecessors(log: ChangeLog, plan: Operation, changes: list[Change]) -> list[Change]:
@@ -88,8 +88,7 @@ def _certainly_kept(log: ChangeLog, plan: Operation, key: str) -> Change | None:
     if not changes or log.erasures[key] or 0 in log.limits(key, changes[0].operation.invoked, end_of(plan)):
         return None
     for change in changes:
-        is_due = change.time_ms is not None and change.time_ms <= plan.argument and change.applied_by < plan.invoked
-        if is_due and key in change.effective_keys:
+        if _is_due(change, plan) and change.applied_by < plan.invoked and key in change.effective_keys:
             since = sum(other.applied_by >= change.operation.invoked for other in changes)
             if since <= log.lowest_limit_since(change, key, plan):
                 return change

@@ -6,11 +6,11 @@ operations, sorted by completion time.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step
+from kvstore.tools.verify.checkers.linearizability.steps import NEVER, UNOBSERVED, State, Step
 
 LOOKAHEAD_READS: Final = 4
 """How many later reads the linearizability search checks to rule out a wrong order of appends early.
@@ -109,17 +109,15 @@ def build_completion_points(
     effects: dict[tuple[object, ...], int] = {}
     in_flight: dict[int, SlottedStep] = {}
     free: list[int] = []
-    bits = invoked = optionals = 0
-    upcoming = _upcoming_reads(definite, optional, completing) if appends else {}
+    invoked = optionals = 0
+    upcoming = _upcoming_reads(completing, optional) if appends else {}
     points = []
     slotted = []
     for position, step in enumerate(completing):
         now = step.completed or 0
         while invoked < len(definite) and definite[invoked].invoked < now:
-            if not free:
-                free.append(1 << bits)
-                bits += 1
-            in_flight[position_of[definite[invoked].invoked]] = SlottedStep(free.pop(), position, definite[invoked])
+            bit = free.pop() if free else 1 << len(in_flight)
+            in_flight[position_of[definite[invoked].invoked]] = SlottedStep(bit, position, definite[invoked])
             invoked += 1
         while optionals < len(optional) and optional[optionals].invoked < now:
             optionals += 1
@@ -131,9 +129,8 @@ def build_completion_points(
         for other_position, (bit, _, other) in sorted(in_flight.items()):
             accepts = other.accepts or frozenset()
             if other.is_change:
-                changes.append(
-                    InFlightChange(bit, other_position, effects.setdefault(_effect(other), len(effects)), other)
-                )
+                effect_id = effects.setdefault(_effect(other), len(effects))
+                changes.append(InFlightChange(bit, other_position, effect_id, other))
             elif len(accepts) == 1:
                 (state,) = accepts
                 exact[state] = exact.get(state, 0) | bit
@@ -144,46 +141,34 @@ def build_completion_points(
                 resets |= bit
                 if other.accepts is None and other.target == UNOBSERVED:
                     unobserved |= bit
-        done = in_flight[position]
+        reads = upcoming.get(position, ())
+        ahead = tuple((in_flight[read].bit if read in in_flight else 0, text, read) for read, text in reads)
+        done = in_flight.pop(position)
         slotted.append(done)
-        ahead = tuple(
-            (next((entry.bit for entry in in_flight.values() if entry.step is read), 0), text, read_position)
-            for read, text, read_position in upcoming.get(now, ())
-        )
         available = (1 << optionals) - 1
         points.append(
             CompletionPoint(
                 done.bit, exact, tuple(observers), tuple(changes), sources, unobserved, available, resets, ahead
             )
         )
-        del in_flight[position]
         free.append(done.bit)
     return points, slotted
 
 
-def _upcoming_reads(
-    definite: Sequence[Step], optional: Sequence[Step], completing: Sequence[Step]
-) -> dict[int, list[tuple[Step, str, int]]]:
-    """For each moment at which an operation completes, list the next few reads of a key that receives appends.
+def _upcoming_reads(completing: Sequence[Step], optional: Sequence[Step]) -> dict[int, list[tuple[int, str]]]:
+    """For each position, list the position and the text of the next few reads of a key that receives appends.
 
     A list stops at the start of the next write that replaces the whole value.
     """
     if any(step.appends is None for step in optional):
         return {}
-    resets = sorted(step.invoked for step in definite if step.target is not None)
-    reads = [step for step in completing if not step.is_change and step.accepts is not None and len(step.accepts) == 1]
-    position = {step.invoked: index for index, step in enumerate(completing)}
-    upcoming: dict[int, list[tuple[Step, str, int]]] = {}
-    first = 0
-    for step in completing:
-        now = step.completed or 0
-        while first < len(reads) and (reads[first].completed or 0) < now:
-            first += 1
-        after = resets[bisect_right(resets, now)] if resets and resets[-1] > now else None
-        ahead = []
-        for read in reads[first : first + LOOKAHEAD_READS]:
-            if after is not None and (read.completed or 0) > after:
-                break
-            ahead.append((read, str(next(iter(read.accepts or ()))), position[read.invoked]))
-        upcoming[now] = ahead
+    resets = [*sorted(step.invoked for step in completing if step.target is not None), NEVER]
+    observers = ((position, step) for position, step in enumerate(completing) if not step.is_change)
+    reads = [(position, str(*step.accepts)) for position, step in observers if step.accepts and len(step.accepts) == 1]
+    upcoming = {}
+    for position, step in enumerate(completing):
+        first = bisect_left(reads, (position,))
+        next_reset = resets[bisect_right(resets, step.completed or 0)]
+        ahead = reads[first : first + LOOKAHEAD_READS]
+        upcoming[position] = [(read, text) for read, text in ahead if (completing[read].completed or 0) <= next_reset]
     return upcoming

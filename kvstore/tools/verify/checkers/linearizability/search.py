@@ -22,7 +22,7 @@ only valid order.
    a subset of the same optional writes. Interchangeable optional writes are used in the order in which they started, so
    that these sets can be compared.
 5. *A write whose value nothing sees is ordered without branching.* It goes directly before an unconditional write, or
-   at a point where the key already holds such an unseen value. No read can tell the difference. (translation.py merges
+   at a point where the key already holds such an unseen value. No read can tell the difference. (steps.py merges
    states that no operation can tell apart.)
 6. *A value is not overwritten while a later operation still needs it*, unless another write of that value starts before
    that operation completes. When written values are unique, the search thus notices a wrong choice as soon as it makes
@@ -39,6 +39,7 @@ The search is resumable: the caller runs it for any number of iterations at a ti
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvstore.tools.verify.checkers.linearizability.completion_points import (
@@ -95,7 +96,7 @@ class Search:
         self._optional_groups = group_by_effect(optional)
         self._visited: dict[tuple[int, State, int], list[int]] = {}
         self._stack: list[_Configuration] = []
-        self.completions = [entry.step.completed or 0 for entry in slotted]
+        self._completing = [entry.step for entry in slotted]
         self.steps = 0
         """The number of iterations that the linearizability search has run so far."""
         self.furthest = 0
@@ -105,17 +106,15 @@ class Search:
         """
         self.is_linearizable: bool | None = None
         initial_states = list(initial)
-        contradiction_found = (
-            None if self._appends else find_contradiction([entry.step for entry in slotted], optional, initial_states)
-        )
-        self.suspects: frozenset[int] = frozenset() if contradiction_found is None else contradiction_found.invoked
+        contradiction = None if self._appends else find_contradiction(self._completing, optional, initial_states)
+        self.suspects: frozenset[int] = frozenset() if contradiction is None else contradiction.invoked
         """The operations that were found to contradict each other before the linearizability search began, if any.
 
         Each is identified by the index of its start event in the history.
         """
-        if contradiction_found is not None:
+        if contradiction is not None:
             self.is_linearizable = False
-            self.furthest = contradiction_found.position
+            self.furthest = contradiction.position
             return
         for state in initial_states:
             self._visit(0, state, 0, 0)
@@ -139,7 +138,7 @@ class Search:
 
         It is valid only if the history is not linearizable.
         """
-        return self.completions[self.furthest]
+        return self._completing[self.furthest].completed or 0
 
     def _visit(self, passed: int, state: State, done: int, used: int) -> None:
         """Extend a partial order of operations with every operation whose place needs no choice.
@@ -178,11 +177,7 @@ class Search:
         The write that is needed soonest is pushed on the search stack last, so that it is explored first.
         """
         passed, state, _, _ = configuration
-        transitions = sorted(
-            self._transitions(configuration),
-            key=lambda transition: (transition.urgency, transition.position),
-            reverse=True,
-        )
+        transitions = sorted(self._transitions(configuration), key=attrgetter("urgency", "position"), reverse=True)
         for transition in transitions:
             if transition.target != state:
                 last = self._demand.blocking_position(passed, state, transition.done, transition.used)
@@ -206,9 +201,8 @@ class Search:
             is_blind = step.accepts is None and step.appends is None
             target = self._apply(step, state)
             after = done | bit | (point.unobserved if is_blind else 0)
-            yield _Transition(
-                min(position, self._demand.first_position(passed, target, done)), position, target, after, used
-            )
+            urgency = min(position, self._demand.first_position(passed, target, done))
+            yield _Transition(urgency, position, target, after, used)
 
     def _optional_transitions(self, configuration: _Configuration, point: CompletionPoint) -> Iterator[_Transition]:
         passed, state, done, used = configuration
@@ -240,10 +234,8 @@ class Search:
         for bit, _, _, step in point.changes:
             if not done & bit and step.accepts is not None:
                 needed |= step.accepts
-        steps_leading_to(
-            (step for step, group_bits in self._optional_groups if step.accepts is not None and group_bits & free),
-            needed,
-        )
+        conditional = (step for step, bits in self._optional_groups if step.accepts is not None and bits & free)
+        steps_leading_to(conditional, needed)
         return needed
 
     def _is_dead_end(self, point: CompletionPoint, state: State, done: int) -> bool:

@@ -11,7 +11,7 @@ The code in this package uses these terms:
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 State = Hashable
@@ -60,3 +60,32 @@ def steps_leading_to(steps: Iterable[Step], needed: set[State]) -> list[Step]:
         for step in useful:
             needed |= step.accepts or frozenset()
     return found
+
+
+def simplify(steps: Sequence[Step], initial_states: Iterable[State]) -> tuple[list[Step], set[State]]:
+    """Shrink the input of the linearizability search without changing its verdict.
+
+    A write that may never have taken effect is dropped if no operation needs its value. States of the key that no
+    operation can tell apart are merged. Return the remaining operations and the merged initial states.
+    """
+    definite = [step for step in steps if step.completed is not None]
+    optional = [step for step in steps if step.completed is None and step.accepts != frozenset((step.target,))]
+    needed: set[State] = {state for step in definite for state in step.accepts or ()}
+    useful = {step.invoked for step in (*definite, *steps_leading_to(optional, needed))}
+    kept = [step for step in steps if step.invoked in useful]
+    observers: dict[State, list[int]] = {}
+    for step in kept:
+        for state in step.accepts or ():
+            observers.setdefault(state, []).append(step.invoked)
+    ids_by_observers: dict[tuple[int, ...], int] = {}
+    merged = {
+        state: ids_by_observers.setdefault(tuple(observed_by), len(ids_by_observers))
+        for state, observed_by in observers.items()
+    }
+    return [
+        step._replace(
+            accepts=None if step.accepts is None else frozenset(merged[state] for state in step.accepts),
+            target=None if step.target is None else merged.get(step.target, UNOBSERVED),
+        )
+        for step in kept
+    ], {merged.get(state, UNOBSERVED) for state in initial_states}

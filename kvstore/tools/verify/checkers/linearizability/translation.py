@@ -25,27 +25,17 @@ key keeps its earlier state until that unconditional write, and no operation see
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 from msgspec import UNSET
 
 from kvstore.tools.verify.checkers.linearizability.search import Search
-from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step, steps_leading_to
+from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step, simplify
 from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 
-WRITES: Final = frozenset(
-    (
-        OperationKind.PUT,
-        OperationKind.DELETE,
-        OperationKind.CAS,
-        OperationKind.FENCED_PUT,
-        OperationKind.WEAK_PUT,
-        OperationKind.WEAK_DELETE,
-    )
-)
 WEAK: Final = frozenset((OperationKind.WEAK_PUT, OperationKind.WEAK_DELETE))
+WRITES: Final = WEAK | {OperationKind.PUT, OperationKind.DELETE, OperationKind.CAS, OperationKind.FENCED_PUT}
 KINDS: Final = frozenset((*WRITES, OperationKind.READ, OperationKind.APPEND))
 STRONG: Final = KINDS - WEAK - {OperationKind.FENCED_PUT}
 """The kinds of operation that must be linearizable.
@@ -54,8 +44,7 @@ Linearizability is checked only if a history has one of them.
 """
 
 
-@dataclass(frozen=True)
-class _RawState:
+class _RawState(NamedTuple):
     """A key's value and version, as one write produced them.
 
     The linearizability checker later merges such states if no operation can tell them apart.
@@ -79,8 +68,7 @@ class _Unique:
     """A placeholder that equals only itself. It stands for a value or version that does not occur in the history."""
 
 
-@dataclass(frozen=True)
-class _Observation:
+class _Observation(NamedTuple):
     """What an operation's result reveals about the key's value and version.
 
     A field is UNSET if nothing is known.
@@ -105,19 +93,17 @@ class Translation:
         self.operations = [operation for operation in operations if is_relevant(operation)]
         self._is_text = any(operation.kind == OperationKind.APPEND for operation in self.operations)
         if self._is_text:
-            self.operations = [op for op in self.operations if op.result is not UNSET or not _is_observer(op)]
+            self.operations = [op for op in self.operations if op.result is not UNSET or not is_observer(op)]
             self.steps = [_text_step(operation) for operation in self.operations]
-            self.unobserved = self._unobserved_text_changes()
-            self.initial_states: set[State] = (
-                self._possible_initial_texts() if any_initial_state else {"" if initial is None else initial}
-            )
+            texts = [str(state) for step in self.steps for state in step.accepts or ()]
+            self.unobserved = {step.invoked for step in self.steps if step.is_change and not _is_seen(step, texts)}
+            """The ids of the writes whose value no operation saw."""
+            self.initial_states = _possible_texts(texts) if any_initial_state else {"" if initial is None else initial}
             return
-        self._known_versions = {
-            operation.version
-            for operation in self.operations
-            if operation.kind in WRITES and operation.outcome is not Outcome.CONFLICT and _is_set(operation.version)
-        }
-        self._value_of_version = _values_of_versions(self.operations)
+        versioned = [op for op in self.operations if op.version is not UNSET]
+        self._known_versions = {op.version for op in versioned if not is_observer(op)}
+        reads = [op for op in versioned if op.kind == OperationKind.READ and op.result is not UNSET]
+        self._value_of_version: dict[Any, State] = {read.version: _comparable(read.result) for read in reads}
         state_ids: dict[_RawState, int] = {_RawState(_comparable(initial), None if initial is None else UNSET): 0}
         if any_initial_state:
             for raw_state in self._possible_initial_states():
@@ -136,9 +122,7 @@ class Translation:
         self.steps, self.initial_states = simplify(steps, initial_states)
         useful = {step.invoked for step in self.steps}
         self.operations = [operation for operation in self.operations if operation.invoked in useful]
-        self.unobserved = [
-            op for op, step in zip(self.operations, self.steps, strict=True) if step.target == UNOBSERVED
-        ]
+        self.unobserved = {step.invoked for step in self.steps if step.target == UNOBSERVED}
 
     def search(self) -> Search:
         """Create a new search for a linearization of the key's operations."""
@@ -153,101 +137,33 @@ class Translation:
         for operation in self.operations:
             observation = _observation_of(operation)
             if observation is not None and (observation.value is not UNSET or observation.version is not UNSET):
-                value = (
-                    self._value_of_version.get(observation.version, _Unique())
-                    if observation.value is UNSET
-                    else observation.value
-                )
+                if (value := observation.value) is UNSET:
+                    value = self._value_of_version.get(observation.version, _Unique())
                 yield _RawState(value, None if value is None else observation.version)
 
-    def _unobserved_text_changes(self) -> list[Operation]:
-        """Return the writes and appends whose text no read returned, because it was overwritten first."""
-        accepted = [str(state) for step in self.steps for state in step.accepts or ()]
-        unobserved = []
-        for operation, step in zip(self.operations, self.steps, strict=True):
-            if step.appends is not None:
-                seen = any(step.appends in text for text in accepted)
-            else:
-                seen = any(text.startswith(str(step.target)) for text in accepted)
-            if step.is_change and not seen:
-                unobserved.append(operation)
-        return unobserved
-
-    def _possible_initial_texts(self) -> set[State]:
-        """Return every initial value that a key with appends may have had, if that value is unknown.
-
-        These are all prefixes of the values that were read, plus one text that stands for any other value.
-        """
-        read = [str(state) for step in self.steps for state in step.accepts or ()]
-        return {"\0", *(text[:length] for text in read for length in range(len(text) + 1))}
-
     def _target(self, operation: Operation, state_ids: dict[_RawState, int]) -> int | None:
-        if _is_observer(operation):
+        if is_observer(operation):
             return None
-        value = None if operation.kind in (OperationKind.DELETE, OperationKind.WEAK_DELETE) else operation.argument
-        raw_state = (
-            _RawState(_comparable(value), None) if value is None else _RawState(_comparable(value), operation.version)
-        )
-        return state_ids.setdefault(raw_state, len(state_ids))
+        value = _comparable(written_value(operation))
+        return state_ids.setdefault(_RawState(value, None if value is None else operation.version), len(state_ids))
 
     def _accepts(self, operation: Operation, index: _StateIndex) -> frozenset[State] | None:
-        observation = _observation_of(operation)
-        if observation is None:
+        if (observation := _observation_of(operation)) is None:
             return None
-        versions = [_ANY] if observation.version is UNSET else [observation.version]
-        if observation.version is not UNSET and observation.version not in self._known_versions:
-            versions.append(UNSET)  # A write whose version was not recorded may have this version.
-        candidates = (entry for version in versions for entry in index.get((observation.value, version), ()))
-        return frozenset(number for raw_state, number in candidates if self._matches(raw_state, observation))
-
-    def _matches(self, raw_state: _RawState, observation: _Observation) -> bool:
-        if observation.value is not UNSET and raw_state.value != observation.value:
-            return False
-        if observation.version is not UNSET and not self._may_have_version(raw_state, observation.version):
-            return False
-        if observation.excluded_value is not UNSET and raw_state.value == observation.excluded_value:
-            return False
-        return (
-            observation.excluded_version is UNSET
-            or raw_state.version is UNSET
-            or raw_state.version != observation.excluded_version
+        value, version, excluded_value, excluded_version = observation
+        matching = index.get((value, _ANY if version is UNSET else version), [])
+        if version is not UNSET and version is not None and version not in self._known_versions:
+            # A write whose version was not recorded may have this one, unless a read saw it with another value.
+            matching = matching + [
+                (state, number)
+                for state, number in index.get((value, UNSET), ())
+                if self._value_of_version.get(version, state.value) == state.value
+            ]
+        return frozenset(
+            number
+            for state, number in matching
+            if state.value != excluded_value and (state.version is UNSET or state.version != excluded_version)
         )
-
-    def _may_have_version(self, raw_state: _RawState, version: Any) -> bool:
-        if raw_state.version is not UNSET:
-            return bool(raw_state.version == version)
-        if version is None or version in self._known_versions:
-            return False
-        return bool(self._value_of_version.get(version, raw_state.value) == raw_state.value)
-
-
-def simplify(steps: Sequence[Step], initial_states: Iterable[State]) -> tuple[list[Step], set[State]]:
-    """Shrink the input of the linearizability search without changing its verdict.
-
-    A write that may never have taken effect is dropped if no operation needs its value. States of the key that no
-    operation can tell apart are merged. Return the remaining operations and the merged initial states.
-    """
-    definite = [step for step in steps if step.completed is not None]
-    optional = [step for step in steps if step.completed is None and step.accepts != frozenset((step.target,))]
-    needed: set[State] = {state for step in definite for state in step.accepts or ()}
-    useful = {step.invoked for step in (*definite, *steps_leading_to(optional, needed))}
-    kept = [step for step in steps if step.invoked in useful]
-    observers: dict[State, list[int]] = {}
-    for step in kept:
-        for state in step.accepts or ():
-            observers.setdefault(state, []).append(step.invoked)
-    ids_by_observers: dict[tuple[int, ...], int] = {}
-    merged = {
-        state: ids_by_observers.setdefault(tuple(observed_by), len(ids_by_observers))
-        for state, observed_by in observers.items()
-    }
-    return [
-        step._replace(
-            accepts=None if step.accepts is None else frozenset(merged[state] for state in step.accepts),
-            target=None if step.target is None else merged.get(step.target, UNOBSERVED),
-        )
-        for step in kept
-    ], {merged.get(state, UNOBSERVED) for state in initial_states}
 
 
 def is_relevant(operation: Operation) -> bool:
@@ -255,7 +171,7 @@ def is_relevant(operation: Operation) -> bool:
     if operation.kind not in KINDS or operation.outcome is Outcome.FAIL:
         return False
     if operation.kind == OperationKind.READ:
-        return operation.outcome is Outcome.OK and (_is_set(operation.result) or _is_set(operation.version))
+        return operation.outcome is Outcome.OK and has_observation(operation)
     if operation.outcome is Outcome.CONFLICT:
         return operation.kind == OperationKind.CAS or (
             operation.kind in (OperationKind.PUT, OperationKind.DELETE) and has_observation(operation)
@@ -272,7 +188,7 @@ def _completed(operation: Operation) -> int | None:
     return None if is_optional(operation) else operation.completed
 
 
-def _is_observer(operation: Operation) -> bool:
+def is_observer(operation: Operation) -> bool:
     """Return True if the operation only saw the key's value: a read, or a write whose condition failed."""
     return operation.kind == OperationKind.READ or operation.outcome is Outcome.CONFLICT
 
@@ -282,45 +198,33 @@ def has_observation(operation: Operation) -> bool:
     return operation.result is not UNSET or operation.version is not UNSET
 
 
-def _is_set(field: Any) -> bool:
-    return field is not UNSET
+def written_value(write: Operation) -> Any:
+    """Return the value that a write stores, or None if it deletes the key."""
+    return None if write.kind in (OperationKind.DELETE, OperationKind.WEAK_DELETE) else write.argument
 
 
 def _observation_of(operation: Operation) -> _Observation | None:
     if operation.kind == OperationKind.READ:
         return _Observation(*_observed_state(operation))
     if operation.outcome is Outcome.CONFLICT:
-        value, version = _observed_state(operation)
-        expected = operation.expected if operation.expected is UNSET else _comparable(operation.expected)
-        return _Observation(value, version, expected, operation.expected_version)
+        return _Observation(*_observed_state(operation), _comparable(operation.expected), operation.expected_version)
     if operation.kind != OperationKind.CAS:
         return None
-    if operation.expected_version is not UNSET:
-        if operation.expected_version is None:
-            return _Observation(_comparable(None))
-        return _Observation(version=operation.expected_version)
-    return _Observation(_comparable(None if operation.expected is UNSET else operation.expected))
+    if operation.expected_version is UNSET:
+        return _Observation(None if operation.expected is UNSET else _comparable(operation.expected))
+    return _Observation(None) if operation.expected_version is None else _Observation(UNSET, operation.expected_version)
 
 
 def _observed_state(operation: Operation) -> tuple[Any, Any]:
     """Return the value and version that an operation observed. For an absent key they are None and UNSET."""
-    value = operation.result if operation.result is UNSET else _comparable(operation.result)
     if operation.result is None or (operation.result is UNSET and operation.version is None):
-        return _comparable(None), UNSET
-    return value, operation.version
-
-
-def _values_of_versions(operations: Iterable[Operation]) -> dict[Any, State]:
-    return {
-        operation.version: _comparable(operation.result)
-        for operation in operations
-        if operation.kind == OperationKind.READ and _is_set(operation.version) and _is_set(operation.result)
-    }
+        return None, UNSET
+    return _comparable(operation.result), operation.version
 
 
 def _comparable(value: Any) -> State:
-    """Return a hashable form of a JSON value in which 1, true and "1" are all different."""
-    if value is None or isinstance(value, str):
+    """Return a hashable form of a JSON value in which 1, true and "1" are all different. UNSET stays UNSET."""
+    if value is None or value is UNSET or isinstance(value, str):
         return value
     return orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
 
@@ -331,15 +235,29 @@ def _text_step(operation: Operation) -> Step:
     For such a key only the text of the value is compared, and versions are ignored.
     """
     completed = _completed(operation)
-    if operation.kind == OperationKind.READ or operation.outcome is Outcome.CONFLICT:
+    if is_observer(operation):
         return Step(operation.invoked, completed, frozenset((_text(operation.result),)))
     if operation.kind == OperationKind.APPEND:
         return Step(operation.invoked, completed, appends=_text(operation.argument))
-    value = None if operation.kind in (OperationKind.DELETE, OperationKind.WEAK_DELETE) else operation.argument
     has_expected = operation.kind == OperationKind.CAS and operation.expected_version is UNSET
     expected = None if operation.expected is UNSET else operation.expected
     accepts = frozenset((_text(expected),)) if has_expected else None
-    return Step(operation.invoked, completed, accepts, _text(value))
+    return Step(operation.invoked, completed, accepts, _text(written_value(operation)))
+
+
+def _is_seen(change: Step, texts: Sequence[str]) -> bool:
+    """Return True if one of the texts that were read shows a write or an append."""
+    if change.appends is not None:
+        return any(change.appends in text for text in texts)
+    return any(text.startswith(str(change.target)) for text in texts)
+
+
+def _possible_texts(texts: Sequence[str]) -> set[State]:
+    """Return every initial value that a key with appends may have had, if that value is unknown.
+
+    These are all prefixes of the texts that were read, plus one text that stands for any other value.
+    """
+    return {"\0", *(text[:length] for text in texts for length in range(len(text) + 1))}
 
 
 def _text(value: Any) -> str:
