@@ -12,7 +12,6 @@ from typing import Protocol
 from kvstore.api.addresses import backend_kind, without_user
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
 from kvstore.tools.verify.faults.schedule import KINDS, FaultSchedule
 from kvstore.tools.verify.history import History, OperationKind, Recorder
@@ -82,9 +81,8 @@ class LoadGenerator:
         self._spare_addresses = spare_addresses or {}
         self._clocks_agree = clocks_agree
         self._exit_stack = AsyncExitStack()
-        self.journal = RunJournal(
-            Recorder(time.monotonic, self._exit_stack.enter_context(plan.history_path.open("wb")))
-        )
+        history_file = self._exit_stack.enter_context(plan.history_path.open("wb"))
+        self.journal = RunJournal(Recorder(time.monotonic, history_file))
         addresses = list(nodes.values())
         self._members = MemberClients(
             {without_user(address): self._new_client([address], TIMEOUT_S) for address in addresses},
@@ -102,10 +100,8 @@ class LoadGenerator:
     async def __aenter__(self) -> LoadGenerator:
         if self._members.nodes is not None:
             await self._exit_stack.enter_async_context(self._members.nodes)
-        for client in self._members.clients.values():
+        for client in (*self._members.clients.values(), *(worker.client for _, worker in self._workers)):
             await self._exit_stack.enter_async_context(client)
-        for _, worker in self._workers:
-            await self._exit_stack.enter_async_context(worker.client)
         if self._members.nodes is None:
             await asyncio.gather(*map(self._warm_up, self._addresses.values()))
         for workload, worker in self._workers:
@@ -192,8 +188,7 @@ class LoadGenerator:
             async with self._new_client(list(self._addresses.values()), FINAL_READ_TIMEOUT_S) as client:
                 keys = [entry.key async for entry in client.list(prefix, consistency="strong")]
                 for start in range(0, len(keys), CLEAN_BATCH):
-                    batch = keys[start : start + CLEAN_BATCH]
-                    results = await client.batch([Delete(key) for key in batch])
+                    results = await client.batch([Delete(key) for key in keys[start : start + CLEAN_BATCH]])
                     deleted += sum(not isinstance(result, KvstoreError) for result in results)
         except KvstoreError as error:
             return f"clean-up failed after deleting {deleted} keys under {prefix}, so some keys may remain: {error}"
@@ -202,9 +197,7 @@ class LoadGenerator:
                 with suppress(KvstoreError):
                     await member.delete_prefix(prefix)
         left = f"; {len(keys) - deleted} keys could not be deleted" if deleted < len(keys) else ""
-        undeletable = " and ".join(
-            description for name, description in UNDELETABLE.items() if name in self.plan.workloads
-        )
+        undeletable = " and ".join(state for name, state in UNDELETABLE.items() if name in self.plan.workloads)
         tail = f"; {undeletable} cannot be deleted and remain" if undeletable else ""
         return f"deleted {deleted} keys under {prefix}{left}{tail}"
 
@@ -224,8 +217,7 @@ class LoadGenerator:
         end_s = time.monotonic() + time_s
         while not stop.is_set():
             left_s = max(0.0, end_s - time.monotonic())
-            journal = self.journal
-            parts = [f"{len(journal.timings):,} operations", f"{journal.unknown:,} unknown"]
+            parts = [f"{len(self.journal.timings):,} operations", f"{self.journal.unknown:,} unknown"]
             if schedule is not None and schedule.active:
                 parts.append(f"active faults: {'; '.join(fault.description for fault in schedule.active)}")
             progress.show(", ".join([*parts, f"{left_s:.0f} s left"]), time_s - left_s, time_s)
@@ -247,7 +239,7 @@ class LoadGenerator:
             await workload.step(worker)
 
     def _new_client(self, addresses: Sequence[str], timeout_s: float) -> AsyncClient:
-        return AsyncClient(store_for_address(addresses, self.plan.credentials, timeout_s=timeout_s, idempotent=False))
+        return AsyncClient(self.plan.open_store(addresses, timeout_s))
 
     def _new_worker(self, workload: str, workload_index: int, number: int) -> WorkloadClient:
         """Create a test client, and choose the nodes that it sends requests to.
@@ -261,20 +253,16 @@ class LoadGenerator:
         names = names[rotation:] + names[:rotation]
         is_pinned = workload == "convergence" or (number % 3 != 2 and not WORKLOADS[workload].picks_node)
         copies = WIPED_COPIES if any(KINDS[kind].loses_a_disk for kind in self.plan.faults) else 1
-        return WorkloadClient(
-            self.journal,
-            workload,
-            [self._addresses[names[0]]]
-            if is_pinned
-            else [*self._spare_addresses.values(), *(self._addresses[name] for name in names)],
-            names[0] if is_pinned else None,
-            random.Random(f"{self.plan.seed}/{workload}/{number}"),
-            TIMEOUT_S,
-            None if self._members.nodes is None else copies,
-            credentials=self.plan.credentials,
-            idempotent=self._members.nodes is not None and number % 3 != 1,  # Two of three use the client's defaults.
-            clocks_agree=self._clocks_agree and workload == "mixed",
-        )
+        node = names[0] if is_pinned else None
+        failover = [*self._spare_addresses.values(), *(self._addresses[name] for name in names)]
+        endpoints = failover if node is None else [self._addresses[node]]
+        is_cluster = self._members.nodes is not None
+        idempotent = is_cluster and number % 3 != 1  # Two of three use the client's defaults.
+        store = self.plan.open_store(endpoints, TIMEOUT_S, idempotent=idempotent)
+        rng = random.Random(f"{self.plan.seed}/{workload}/{number}")
+        weak_copies = copies if is_cluster else None
+        clocks_agree = self._clocks_agree and workload == "mixed"
+        return WorkloadClient(self.journal, workload, store, endpoints, node, rng, weak_copies, clocks_agree)
 
 
 async def _cancel(task: asyncio.Future[None]) -> None:

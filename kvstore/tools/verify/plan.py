@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
+from kvstore.backends.store import Store
+from kvstore.client.stores import store_for_address
 from kvstore.tools.verify.workloads.atomic_operations import IdempotencyWorkload, IncrementWorkload
 from kvstore.tools.verify.workloads.bank import BankWorkload
 from kvstore.tools.verify.workloads.key_history import HistoryWorkload
@@ -80,3 +82,7 @@ class RunPlan:
     def prefix(self) -> str:
         """The prefix of every key, lock and vote name that the verification run uses."""
         return f"verify/{self.run_id}/"
+
+    def open_store(self, addresses: Sequence[str], timeout_s: float, *, idempotent: bool = False) -> Store:
+        """Return a new connection with the run's credentials. With `idempotent`, strong writes get idempotency keys."""
+        return store_for_address(addresses, self.credentials, timeout_s=timeout_s, idempotent=idempotent)

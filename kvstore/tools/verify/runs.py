@@ -14,7 +14,6 @@ from pathlib import Path
 
 from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.local.tokens import create_offline_token, write_root_token
@@ -136,10 +135,7 @@ async def _check_liveness(cluster: FaultyCluster, plan: RunPlan) -> list[str]:
     failures: list[str] = []
     for name in cluster.members:
         key = f"{plan.prefix}alive-{name}"
-        store = store_for_address(
-            [cluster.urls[name]], plan.credentials, timeout_s=LIVENESS_TIMEOUT_S, idempotent=False
-        )
-        async with AsyncClient(store) as client:
+        async with AsyncClient(plan.open_store([cluster.urls[name]], LIVENESS_TIMEOUT_S)) as client:
             try:
                 await client.put(key, name, consistency="strong")
                 found = await client.get(key, consistency="strong")

@@ -14,21 +14,13 @@ from typing import Any
 
 import orjson
 
-from kvstore.api.addresses import HostPort
 from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.errors import KvstoreError
-from kvstore.tools.local.cluster import (
-    HOST,
-    PROXIED_PORT_OFFSET,
-    ClusterFailed,
-    LocalCluster,
-    free_layout,
-    plain_environment,
-)
+from kvstore.tools.local.cluster import ClusterFailed, LocalCluster, free_layout, plain_environment
 from kvstore.tools.local.node_process import NodePlan
-from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses
+from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses, proxy_addresses
 from kvstore.tools.verify.faults.small_disk import SmallDisk
 
 STOP_WITHIN_S = 15.0
@@ -73,15 +65,10 @@ class FaultyCluster(LocalCluster):
         """Called with the name of a stopped node whose data a fault is about to erase or abandon."""
         self._directory = directory
         self.small_disk = small_disk
-        addresses = {
-            name: ProxyAddresses(
-                HostPort(HOST, layout.peer_port(index)), HostPort(HOST, layout.base_port + PROXIED_PORT_OFFSET + index)
-            )
-            for index, name in enumerate(layout.names())
-        }
+        addresses = proxy_addresses(layout)
         self.links = LinkProxies(addresses, rng)
         environment = plain_environment() | ({"KVSTORE_ROOT_TOKEN_FILE": root.token_file} if root.token_file else {})
-        super().__init__(self._instrument(plan, addresses) for plan in layout.plans(directory, environment))
+        super().__init__(self._instrument(plan, addresses[plan.name]) for plan in layout.plans(directory, environment))
         self._http = Nodes(list(self.urls.values()), root, retry=False)
 
     @property
@@ -94,13 +81,13 @@ class FaultyCluster(LocalCluster):
         """The names of all current members, including the extra nodes that have joined during a test."""
         return [*self.names, *sorted(self.joined)]
 
-    def _instrument(self, plan: NodePlan, addresses: Mapping[str, ProxyAddresses]) -> NodePlan:
+    def _instrument(self, plan: NodePlan, addresses: ProxyAddresses) -> NodePlan:
         """Return a node's start command and environment, changed so that faults can be injected into the node.
 
         The node listens behind a proxy and uses an adjustable clock. If its data directory is on the small file system
         that the disk-full fault fills, it also runs in that file system's namespace.
         """
-        command = [*plan.command, "--peer-listen", str(addresses[plan.name].listen)]
+        command = [*plan.command, "--peer-listen", str(addresses.listen)]
         if self.small_disk is not None and self.small_disk.directory == plan.directory:
             command = self.small_disk.wrap_command(command)
         clock = {TEST_CLOCK: str(self._clock_file(plan.name))}

@@ -21,6 +21,7 @@ import random
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import msgspec
 
@@ -29,6 +30,7 @@ from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_re
 from kvstore.cluster.link.handshake import Hello, decode_handshake
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import Accept, Prepare, ReadRecord
+from kvstore.tools.local.cluster import HOST, PROXIED_PORT_OFFSET, Layout
 
 HANDSHAKE_FRAMES = 2
 """The number of handshake frames in each direction of a connection. They are never duplicated or reordered."""
@@ -84,6 +86,15 @@ class ProxyAddresses:
     listen: HostPort
 
 
+def proxy_addresses(layout: Layout) -> dict[str, ProxyAddresses]:
+    """Return the addresses of each node of a local cluster, whose proxy takes over the node's peer port."""
+    first_port = layout.base_port + PROXIED_PORT_OFFSET
+    return {
+        name: ProxyAddresses(HostPort(HOST, layout.peer_port(index)), HostPort(HOST, first_port + index))
+        for index, name in enumerate(layout.names())
+    }
+
+
 def links_between(group: Sequence[str], others: Sequence[str]) -> list[Link]:
     """Return every link between two groups of nodes, in both directions."""
     return [pair for a in group for b in others for pair in ((a, b), (b, a))]
@@ -110,7 +121,8 @@ class LinkProxies:
     async def start(self) -> None:
         """Start a proxy on every node's peer address. Raise OSError if an address cannot be bound."""
         for name, address in self._addresses.items():
-            self._servers.append(await self._listen(name, address))
+            server = await asyncio.start_server(partial(self._accept, name), address.peer.host, address.peer.port)
+            self._servers.append(server)
 
     async def close(self) -> None:
         for server in self._servers:
@@ -128,9 +140,8 @@ class LinkProxies:
 
     def cut_pairs(self, pairs: Iterable[Link]) -> None:
         """Refuse new connections from the first node of each pair to the second, and break the existing ones."""
-        pairs = set(pairs)
-        self._cut |= pairs
-        for pair in pairs:
+        for pair in set(pairs):
+            self._cut.add(pair)
             for transport in self._open.get(pair, ()):
                 transport.abort()
                 self.counters["broken"] += 1
@@ -138,7 +149,7 @@ class LinkProxies:
     def change(self, pairs: Iterable[Link], **conditions: object) -> None:
         """Set the given fields of `LinkConditions` on each link. The other fields keep their values."""
         for pair in pairs:
-            self._conditions[pair] = replace(self._conditions.get(pair, NORMAL), **conditions)  # type: ignore[arg-type]
+            self._conditions[pair] = replace(self.conditions(pair), **conditions)  # type: ignore[arg-type]
 
     def reconnect(self, pairs: Iterable[Link]) -> None:
         """Allow connections on links that were cut. Their other conditions, such as delays, stay in effect."""
@@ -155,21 +166,17 @@ class LinkProxies:
 
     # -- Forwarding frames -----------------------------------------------------------------------------------------
 
-    async def _listen(self, target: str, address: ProxyAddresses) -> asyncio.Server:
-        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            task = asyncio.current_task()
-            assert task is not None
-            self._tasks.add(task)
-            try:
-                with contextlib.suppress(OSError, EOFError, ValueError, msgspec.MsgspecError):
-                    await self._serve(target, reader, writer)
-            except asyncio.CancelledError:  # From close(). asyncio would log a cancelled handler as an error.
-                pass
-            finally:
-                self._tasks.discard(task)
-                writer.transport.abort()
-
-        return await asyncio.start_server(serve, address.peer.host, address.peer.port)
+    async def _accept(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._tasks.add(task)
+        try:
+            # close() cancels the handler, and asyncio would log a cancelled handler as an error.
+            with contextlib.suppress(OSError, EOFError, ValueError, msgspec.MsgspecError, asyncio.CancelledError):
+                await self._serve(target, reader, writer)
+        finally:
+            self._tasks.discard(task)
+            writer.transport.abort()
 
     async def _serve(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         first = await _read_frame(reader)
@@ -218,21 +225,17 @@ class _Direction:
         self._now_s = asyncio.get_running_loop().time
 
     async def run(self, first: bytes | None = None) -> None:
-        """Forward frames until either side disconnects or a simulated fault breaks the connection.
+        """Forward frames until either side disconnects or a simulated fault breaks the connection, and then raise.
 
         `first` is the Hello frame that the proxy has already read. It is given only for the direction that carries
         requests.
         """
-        with contextlib.suppress(OSError, EOFError, _Broken):
-            async with asyncio.TaskGroup() as group:
-                sender = group.create_task(self._send_due_frames())
-                try:
-                    if first is not None:
-                        await self._push(self._now_s(), first)
-                    while True:
-                        await self._receive(await _read_frame(self._reader), is_request=first is not None)
-                finally:
-                    sender.cancel()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._send_due_frames())
+            if first is not None:
+                await self._push(self._now_s(), first)
+            while True:
+                await self._receive(await _read_frame(self._reader), is_request=first is not None)
 
     async def _receive(self, frame: bytes, is_request: bool) -> None:
         """Queue a frame for sending, and apply the link's delays, reordering, duplication and connection breaks."""
@@ -246,7 +249,7 @@ class _Direction:
         if conditions.breaks and draw() < conditions.breaks:
             counters["broken"] += 1
             self._writer.transport.abort()
-            raise _Broken
+            raise ConnectionAbortedError
         if conditions.stalls and draw() < conditions.stalls:
             due_s += conditions.stall_s
             counters["stalled"] += 1
@@ -281,10 +284,6 @@ class _Direction:
                 continue
             self._writer.write(frame)
             await self._writer.drain()
-
-
-class _Broken(Exception):
-    """A simulated fault has broken the proxied connection."""
 
 
 async def _read_frame(reader: asyncio.StreamReader) -> bytes:

@@ -134,7 +134,6 @@ class ReplaceFault(_MembershipFault):
         await self._join(self._spare)
         await self._cluster.kill(self._spare)
         self._cluster.on_disk_loss(self._spare)
-        self.evidence = await self._change(
-            "replace", {"old": self._spare, "new": self._replacement}, {self._replacement}
-        )
+        body = {"old": self._spare, "new": self._replacement}
+        self.evidence = await self._change("replace", body, {self._replacement})
         await self._cluster.start(self._spare)

@@ -74,17 +74,15 @@ class OneWayFault(Fault):
     min_duration_s = 2.0
 
     def plan(self) -> str:
-        return f"block all messages sent by {self._pick_victim()}"
+        victim = self._pick_victim()
+        self._sent = [pair for pair in self._cluster.links.pairs() if pair[0] == victim]
+        return f"block all messages sent by {victim}"
 
     async def begin(self) -> None:
-        self._hold(True)
+        self._cluster.links.change(self._sent, is_held=True)
 
     async def end(self) -> None:
-        self._hold(False)
-
-    def _hold(self, is_held: bool) -> None:
-        sent = [pair for pair in self._cluster.links.pairs() if pair[0] == self._victim]
-        self._cluster.links.change(sent, is_held=is_held)
+        self._cluster.links.change(self._sent, is_held=False)
 
 
 class _LinkFault(Fault):

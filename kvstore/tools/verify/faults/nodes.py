@@ -225,7 +225,6 @@ class ClockDriftFault(ClockJumpFault):
     """Makes a node's wall clock run too fast or too slow, and later corrects it."""
 
     name = "clock-drift"
-    _drifting: asyncio.Task[None] | None = None
 
     def plan(self) -> str:
         victim = self._pick_victim()
@@ -241,6 +240,5 @@ class ClockDriftFault(ClockJumpFault):
             await asyncio.sleep(DRIFT_STEP_S)
 
     async def end(self) -> None:
-        if self._drifting is not None:
-            self._drifting.cancel()
+        self._drifting.cancel()
         await super().end()

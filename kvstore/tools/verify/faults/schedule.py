@@ -168,9 +168,8 @@ class FaultSchedule:
             try:
                 async with self._disk_loss_lock if fault.loses_a_disk else contextlib.nullcontext():
                     await self._run_one(fault)
-                    print_line(
-                        f"{fault.description}: {fault.evidence or fault.skip_reason or 'no effect was observed'}"
-                    )
+                    effect = fault.evidence or fault.skip_reason or "no effect was observed"
+                    print_line(f"{fault.description}: {effect}")
                     if type(fault) in OUTAGES and fault.skip_reason is None:
                         await self._wait_for_recovery(fault)
             except ClusterFailed as failed:

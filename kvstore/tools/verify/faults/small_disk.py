@@ -72,16 +72,10 @@ class SmallDisk:
         enter = ["nsenter", "--preserve-credentials", "--user", "--mount", "--target", str(self._holder.pid), "--"]
         return [*enter, "setpriv", "--pdeathsig", "KILL", "--", *command]
 
-    @property
-    def external_path(self) -> Path:
-        """The path through which processes outside its mount namespace reach the small test file system."""
-        assert self._holder is not None
-        return Path(f"/proc/{self._holder.pid}/root{self.directory}")
-
     def fill(self, leave: int = 256 << 10) -> None:
         """Fill the disk until about `leave` bytes are free. Raise OSError for any error other than a full disk."""
         with self._ballast.open("ab") as ballast:
-            while (size := shutil.disk_usage(self.external_path).free - leave) > 0:
+            while (size := shutil.disk_usage(self._ballast.parent).free - leave) > 0:
                 try:
                     os.posix_fallocate(ballast.fileno(), os.fstat(ballast.fileno()).st_size, size)
                 except OSError as error:
@@ -101,4 +95,6 @@ class SmallDisk:
 
     @property
     def _ballast(self) -> Path:
-        return self.external_path / "ballast"
+        """The file that fills the disk, as seen from outside the mount namespace."""
+        assert self._holder is not None
+        return Path(f"/proc/{self._holder.pid}/root{self.directory}/ballast")

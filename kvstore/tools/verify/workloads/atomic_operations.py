@@ -128,9 +128,8 @@ class IdempotencyWorkload(RotatingKeyWorkload):
             partial(AsyncClient.put, key=other, value="0", consistency="strong"),
         ]
         send = rng.choice(adding + others)
-        request_id = (
-            await self._new_request_id(worker) if send is not adding[1] and rng.random() < REQUEST_ID_SHARE else None
-        )
+        uses_request_id = send is not adding[1] and rng.random() < REQUEST_ID_SHARE
+        request_id = await self._new_request_id(worker) if uses_request_id else None
         request = _ReplayableRequest(key, request_id or f"{key}/{name}", send)
         sent.append((now_s + (REQUEST_ID_REPLAY_S if request_id else REPLAY_S), request))
         if request.send in adding:
@@ -171,14 +170,11 @@ class IdempotencyWorkload(RotatingKeyWorkload):
     async def _attempt(self, worker: WorkloadClient, request: _ReplayableRequest, member: str) -> Completion[Any]:
         name = request.idempotency_key
         send = partial(request.send, self._members.clients[member], idempotency_key=name)
-        return await worker.call(
-            OperationKind.REPEAT,
-            request.key,
-            send,
-            lambda result: {"value": _comparable_result(result)},
-            value=name,
-            asked=member,
-        )
+        return await worker.call(OperationKind.REPEAT, request.key, send, _response_fields, value=name, asked=member)
+
+
+def _response_fields(result: object) -> dict[str, object]:
+    return {"value": _comparable_result(result)}
 
 
 def _comparable_result(result: object) -> object:

@@ -17,8 +17,6 @@ AMOUNT_MAX = 60
 """The largest transfer. It is large enough that transfers often hit the limit BALANCE_MIN."""
 BALANCE_MIN = -100
 """The lowest allowed balance. It is negative because accounts start as absent keys, which count as 0."""
-AUDIT_SHARE = 0.1
-"""The fraction of the bank workload's iterations that read all accounts instead of making a transfer."""
 COMPARE_SHARE = 0.4
 """The fraction of transfers that read the balances and write them conditionally, instead of using increments."""
 IDEMPOTENT_SHARE = 0.5
@@ -36,17 +34,20 @@ class BankWorkload(RotatingKeyWorkload):
     share = 0.3
     group_size = 4
     backoff_steps = 8
+    audit_share = 0.1
+    """The fraction of the iterations that read all accounts instead of making a transfer."""
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Make one transfer between two accounts, or read all accounts in one transaction."""
+        """Make one transfer between two accounts, or read all accounts."""
         bank = self.next_key()
-        rng = worker.rng
-        if rng.random() < AUDIT_SHARE:
+        if worker.rng.random() < self.audit_share:
             await self.read_key(worker, bank)
-            return
-        name = worker.new_value()
-        (source, target) = rng.sample(ACCOUNTS, 2)
-        amount = rng.randint(1, AMOUNT_MAX)
+        else:
+            await self.transfer(worker, bank, worker.new_value(), *worker.rng.sample(ACCOUNTS, 2))
+
+    async def transfer(self, worker: WorkloadClient, bank: str, name: str, source: str, target: str) -> None:
+        """Move a random amount between two accounts, and record that as the transfer `name`."""
+        amount = worker.rng.randint(1, AMOUNT_MAX)
         request = partial(_transfer, worker, name, f"{bank}/{source}", f"{bank}/{target}", amount)
         fields: dict[str, Any] = {"value": name, "from": source, "to": target, "amount": amount}
         await worker.call(OperationKind.TRANSFER, bank, request, **fields)

@@ -115,14 +115,8 @@ class ConvergenceWorkload(RegisterWorkload):
             for key in self._all_keys():
                 for name, version in (await self._replica_versions(key, endpoint)).items():
                     if version != "unreachable":
-                        await worker.call(
-                            OperationKind.INSPECT,
-                            key,
-                            partial(_version_fields, version),
-                            dict,
-                            node=name,
-                            asked=endpoint,
-                        )
+                        inspect = partial(_version_fields, version)
+                        await worker.call(OperationKind.INSPECT, key, inspect, dict, node=name, asked=endpoint)
         return True
 
     async def _wait_equal(self) -> None:
@@ -158,9 +152,8 @@ async def read(worker: WorkloadClient, key: str, level: Consistency = "strong") 
     The test client remembers the result of a strong read for its next compare-and-set.
     """
     kind = OperationKind.READ if level == "strong" else OperationKind.WEAK_READ
-    completion = await worker.call(
-        kind, key, lambda: worker.client.get(key, consistency=level), read_fields, level=level
-    )
+    request = partial(worker.client.get, key, consistency=level)
+    completion = await worker.call(kind, key, request, read_fields, level=level)
     if completion.is_ok and level == "strong":
         worker.memory[key] = completion.result
     return completion

@@ -93,13 +93,8 @@ class VoteWorkload(Workload):
         name = self._vote_name(self._proposals // CANDIDATES)
         candidate = f"c{self._proposals}"
         self._proposals += 1
-        await worker.call(
-            OperationKind.VOTE,
-            name,
-            lambda: worker.client.vote(name, candidate),
-            lambda decision: {"value": decision.winner},
-            value=candidate,
-        )
+        request = partial(worker.client.vote, name, candidate)
+        await worker.call(OperationKind.VOTE, name, request, _winner_fields, value=candidate)
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
         return (self._read_result(worker, number) for number in range(self._count))
@@ -113,9 +108,8 @@ class VoteWorkload(Workload):
 
     async def _read_result(self, worker: WorkloadClient, number: int) -> Completion[Decision | None]:
         name = self._vote_name(number)
-        return await worker.call(
-            OperationKind.RESULT,
-            name,
-            lambda: worker.client.vote_result(name),
-            lambda decision: {"value": None if decision is None else decision.winner},
-        )
+        return await worker.call(OperationKind.RESULT, name, partial(worker.client.vote_result, name), _winner_fields)
+
+
+def _winner_fields(decision: Decision | None) -> dict[str, str | None]:
+    return {"value": None if decision is None else decision.winner}

@@ -45,12 +45,10 @@ class SessionWorkload(Workload):
         else:
             kind = OperationKind.WEAK_READ
             fields = {"claims": [MONOTONIC_READS, READ_YOUR_WRITES]}
-        send = (
-            partial(_send_with_client, self._members.clients[member])
-            if nodes is None
-            else partial(_send_with_header, nodes, member)
-        )
-        request = partial(send, worker, key, fields.get("value"), level)
+        if nodes is None:
+            request = partial(_send_with_client, self._members.clients[member], worker, key, fields.get("value"), level)
+        else:
+            request = partial(_send_with_header, nodes, member, worker, key, fields.get("value"), level)
         await worker.call(kind, key, request, dict, level=level, asked=member, **fields)
 
 
@@ -85,7 +83,5 @@ async def _send_with_header(
             return {"value": None, "version": None}
         raise
     worker.memory[HEADER] = response.headers[HEADER]
-    return {
-        "version": response.headers["ETag"].strip('"'),
-        **({"value": response.body.decode()} if request.is_read else {}),
-    }
+    fields = {"version": response.headers["ETag"].strip('"')}
+    return fields | {"value": response.body.decode()} if request.is_read else fields

@@ -6,19 +6,17 @@ from functools import partial
 from typing import Any
 
 from kvstore.tools.verify.history import OperationKind
-from kvstore.tools.verify.workloads.bank import ACCOUNTS, AMOUNT_MAX
-from kvstore.tools.verify.workloads.worker import Completion, RotatingKeyWorkload, WorkloadClient
+from kvstore.tools.verify.workloads.bank import ACCOUNTS, AMOUNT_MAX, BankWorkload
+from kvstore.tools.verify.workloads.worker import Completion, WorkloadClient
 from kvstore.values import Append, Delete, Incr, Put, TxnStep
 
-AUDIT_SHARE = 0.3
-"""The fraction of the iterations that list the bank. It is high, because only a listing can reveal a violation."""
 SINGLE_PUT_SHARE = 0.2
 """The fraction of transfers that move no money, and so can be a plain put instead of a transaction."""
 ARCHIVE_SHARE = 0.3
 """The fraction of the other transfers that delete the client's ledger key instead of moving it."""
 
 
-class SnapshotWorkload(RotatingKeyWorkload):
+class SnapshotWorkload(BankWorkload):
     """Transfers money between accounts, and audits them with snapshot listings. The bank checker judges the history.
 
     Each client keeps the names of its recent transfers in a ledger key, which its next transfer moves to another key or
@@ -27,18 +25,10 @@ class SnapshotWorkload(RotatingKeyWorkload):
 
     name = "snapshot"
     share = 0.5
-    group_size = 4
-    backoff_steps = 8
+    audit_share = 0.3  # Only a listing can reveal a violation.
 
-    async def step(self, worker: WorkloadClient) -> None:
-        """Make one transfer, or list the bank."""
-        bank = self.next_key()
+    async def transfer(self, worker: WorkloadClient, bank: str, name: str, source: str, target: str) -> None:
         rng = worker.rng
-        if rng.random() < AUDIT_SHARE:
-            await self.read_key(worker, bank)
-            return
-        name = worker.new_value()
-        source, target = rng.sample(ACCOUNTS, 2)
         new_key = f"{bank}/{rng.choice(ACCOUNTS)}/{name}"  # The ledger keys sort between the accounts.
         fields: dict[str, Any] = {"value": name, "from": source, "to": target}
         if rng.random() < SINGLE_PUT_SHARE:

@@ -84,11 +84,8 @@ class WatchWorkload(RegisterWorkload):
                 await asyncio.sleep(RETRY_S)
 
         for key in self._all_keys():
-            if not (
-                await worker.call(
-                    OperationKind.READ, key, partial(read_when_delivered, key), read_fields, watcher=watcher
-                )
-            ).is_ok:
+            request = partial(read_when_delivered, key)
+            if not (await worker.call(OperationKind.READ, key, request, read_fields, watcher=watcher)).is_ok:
                 return False
         return True
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from kvstore.backends.cluster.nodes import Request
 from kvstore.errors import KvstoreError
-from kvstore.tools.verify.history import OperationKind, Outcome
+from kvstore.tools.verify.history import OperationKind
 from kvstore.tools.verify.workloads.atomic_operations import BY_MAX
 from kvstore.tools.verify.workloads.keys import WEAK_LEVELS, read_counter, read_elements
 from kvstore.tools.verify.workloads.worker import Completion, RotatingKeyWorkload, WorkloadClient
@@ -68,7 +68,7 @@ class WeakChangeWorkload(RotatingKeyWorkload):
         """Wait until a node has no undelivered writes, and record the state of its outbox."""
         if (nodes := self._members.nodes) is None:
             return
-        recorder = worker.recorder
+        recorder = worker.journal.recorder
         request = Request("GET", "/metrics", only=self._members.addresses[node], is_timed=False)
         call = recorder.begin(worker.process, OperationKind.DRAIN, node, workload=self.name)
         state = "unreachable"
@@ -78,4 +78,4 @@ class WeakChangeWorkload(RotatingKeyWorkload):
                     state = "waiting"
                     await asyncio.sleep(POLL_EVERY_S)
                 state = "empty"
-        recorder.end(call, Outcome.OK, value=state)
+        recorder.ok(call, value=state)

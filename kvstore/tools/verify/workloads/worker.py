@@ -24,25 +24,22 @@ from itertools import count
 from typing import Any, Generic, TypeVar
 
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
+from kvstore.backends.store import Store
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import store_for_address
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost, NotApplied, OutcomeUnknown
 from kvstore.tools.verify.history import OperationKind, Outcome, Recorder
 from kvstore.values import Consistency
 
-READS = frozenset(
-    {
-        OperationKind.READ,
-        OperationKind.WEAK_READ,
-        OperationKind.READ_ALL,
-        OperationKind.COUNT,
-        OperationKind.RESULT,
-        OperationKind.INSPECT,
-        OperationKind.AUDIT,
-        OperationKind.ENTRIES,
-        OperationKind.PLAN,
-    }
+READS = (
+    OperationKind.READ,
+    OperationKind.WEAK_READ,
+    OperationKind.READ_ALL,
+    OperationKind.COUNT,
+    OperationKind.RESULT,
+    OperationKind.INSPECT,
+    OperationKind.AUDIT,
+    OperationKind.ENTRIES,
+    OperationKind.PLAN,
 )
 CONFLICTS = (ConditionFailed, LockHeld, LockLost)
 
@@ -93,56 +90,36 @@ FinalReads = Iterable[Awaitable[Completion[Any]]]
 """The reads with which a test client captures the final state of its keys at the end of a verification run."""
 
 
+@dataclass(eq=False)
 class WorkloadClient:
     """A test client, or worker, that runs one operation at a time and records each in the history."""
 
-    def __init__(
-        self,
-        journal: RunJournal,
-        workload: str,
-        endpoints: list[str],
-        node: str | None,
-        rng: random.Random,
-        timeout_s: float,
-        weak_copies: int | None = 1,
-        *,
-        credentials: Credentials = NO_CREDENTIALS,
-        idempotent: bool = False,
-        clocks_agree: bool = False,
-    ) -> None:
-        """Create a worker with its own connection to the store.
+    journal: RunJournal
+    workload: str
+    """The workload's name, which is recorded with each operation."""
+    store: Store
+    """The worker's own connection to the store."""
+    endpoints: list[str]
+    """The addresses of that connection, in order of preference."""
+    node: str | None
+    """The name of the node that the worker is pinned to, or None if it fails over."""
+    rng: random.Random
+    weak_copies: int | None = 1
+    """The write quorum of weak and eventual writes, or None for the store's default."""
+    clocks_agree: bool = False
+    """Whether to record with each operation that the nodes' clocks are known to agree."""
+    last_failed: bool = False
+    """True if the worker's last operation failed or had an unknown outcome."""
+    memory: dict[str, Any] = field(default_factory=dict)
+    """The state that a workload keeps for this test client from one iteration to the next."""
 
-        Args:
-            journal: Where the worker records its operations.
-            workload: The workload's name, which is recorded with each operation.
-            endpoints: The addresses to send requests to, in order of preference.
-            node: The name of the node that the worker is pinned to, or None if it fails over.
-            rng: The worker's source of randomness.
-            timeout_s: The timeout of each request.
-            weak_copies: The write quorum of weak and eventual writes, or None for the store's default.
-            credentials: The token and TLS settings for the store.
-            idempotent: Whether strong writes get idempotency keys, as they do with the client's defaults.
-            clocks_agree: Whether to record with each operation that the nodes' clocks are known to agree.
-        """
-        self._journal = journal
-        self.recorder = journal.recorder
-        self._workload = workload
-        self.node = node
-        self.rng = rng
-        self.clocks_agree = clocks_agree
-        self._weak_copies = weak_copies
-        self.process = next(journal.numbers)
-        self.store = store_for_address(endpoints, credentials, timeout_s=timeout_s, idempotent=idempotent)
+    def __post_init__(self) -> None:
+        self.process = next(self.journal.numbers)
         self.client = AsyncClient(self.store)
-        self.endpoints = endpoints
-        self.last_failed = False
-        """True if the worker's last operation failed or had an unknown outcome."""
-        self.memory: dict[str, Any] = {}
-        """The state that a workload keeps for this test client from one iteration to the next."""
 
     def new_value(self) -> str:
         """Return a value that is unique in the run, so that a read identifies the write that it saw."""
-        return str(next(self._journal.numbers))
+        return str(next(self.journal.numbers))
 
     def fork(self) -> WorkloadClient:
         """Return a test client that shares this client's connection but has its own id in the history.
@@ -150,17 +127,17 @@ class WorkloadClient:
         A concurrent operation needs its own id, because each id may have only one operation in flight.
         """
         forked = copy.copy(self)
-        forked.process = next(self._journal.numbers)
+        forked.process = next(self.journal.numbers)
         return forked
 
     def record_event(self, watcher: int, key: str, value: str | None, version: str) -> None:
         """Record in the history that the client with the id `watcher` received a watch event."""
-        call = self.recorder.begin(watcher, OperationKind.EVENT, key, workload=self._workload, watcher=watcher)
-        self.recorder.end(call, Outcome.OK, value=value, version=version)
+        call = self.journal.recorder.begin(watcher, OperationKind.EVENT, key, workload=self.workload, watcher=watcher)
+        self.journal.recorder.ok(call, value=value, version=version)
 
     def write_options(self, level: Consistency) -> dict[str, Any]:
         """Return the client's keyword arguments for a write at the given consistency level."""
-        return {"consistency": level, "w": None if level == "strong" else self._weak_copies}
+        return {"consistency": level, "w": None if level == "strong" else self.weak_copies}
 
     async def call(
         self,
@@ -175,13 +152,12 @@ class WorkloadClient:
         `fields` are recorded with the invocation. If the request succeeds, `result_fields(result)` is recorded with the
         completion. An error of the store is recorded as the outcome instead of being raised.
         """
-        journal = self._journal
-        process = self.process
-        origin_fields = {"workload": self._workload, **({} if self.node is None else {"node": self.node})}
+        journal = self.journal
+        origin_fields = {"workload": self.workload, **({} if self.node is None else {"node": self.node})}
         if self.clocks_agree:
             fields["clocks_agree"] = True
         start_s = time.monotonic()
-        call = journal.recorder.begin(process, kind, key, **{**origin_fields, **fields})
+        call = journal.recorder.begin(self.process, kind, key, **{**origin_fields, **fields})
         outcome = Outcome.UNKNOWN
         completion_fields = {}
         result = store_error = None

@@ -9,10 +9,12 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 
 from kvstore.tools.verify.history import History, OperationKind, Outcome, Recorder
+from kvstore.tools.verify.plan import RunPlan
 from kvstore.tools.verify.workloads.keys import compare_and_set, put, read
 from kvstore.tools.verify.workloads.worker import RunJournal, WorkloadClient
 
@@ -67,6 +69,11 @@ async def not_http(writer: asyncio.StreamWriter) -> None:
     writer.close()
 
 
+def new_worker(journal: RunJournal, url: str) -> WorkloadClient:
+    store = RunPlan(Path(), 0).open_store([url], TIMEOUT_S)
+    return WorkloadClient(journal, "register", store, [url], "n1", random.Random(1))
+
+
 @asynccontextmanager
 async def scripted_worker(respond: Responder) -> AsyncIterator[tuple[WorkloadClient, Recorder]]:
     """Yield a workload client and its recorder. The client's only node handles each request with `respond`."""
@@ -88,7 +95,7 @@ async def scripted_worker(respond: Responder) -> AsyncIterator[tuple[WorkloadCli
     host, port = server.sockets[0].getsockname()
     recorder = Recorder(time.monotonic)
     journal = RunJournal(recorder)
-    worker = WorkloadClient(journal, "register", [f"http://{host}:{port}"], "n1", random.Random(1), TIMEOUT_S)
+    worker = new_worker(journal, f"http://{host}:{port}")
     try:
         async with worker.client:
             yield worker, recorder
@@ -167,7 +174,7 @@ async def test_write_to_an_unreachable_node_is_recorded_as_failed() -> None:
     with socket.socket() as unreachable:  # The port is bound but not listening, so it refuses connections.
         unreachable.bind(("127.0.0.1", 0))
         node = f"http://127.0.0.1:{unreachable.getsockname()[1]}"
-        worker = WorkloadClient(journal, "register", [node], "n1", random.Random(1), TIMEOUT_S)
+        worker = new_worker(journal, node)
         async with worker.client:
             result = await put(worker, "k", "1")
     assert result.outcome is Outcome.FAIL
