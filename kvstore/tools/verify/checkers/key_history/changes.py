@@ -97,7 +97,8 @@ class ChangeLog:
     def lowest_limit_since(self, change: Change, key: str, read: Operation) -> int:
         """Return the lowest limit that may have applied to the change's entry. A running write may use an old one."""
         running = (other for other in self.by_key[key] if other.applied_by >= change.operation.invoked)
-        return min(self.limits(key, min(other.operation.invoked for other in running), end_of(read)) - {0} or {0})
+        since = min((other.operation.invoked for other in running), default=change.operation.invoked)
+        return min(self.limits(key, since, end_of(read)) - {0} or {0})
 
     def is_recorded(self, change: Change, key: str) -> bool:
         """Return True if history was certainly on for the key while the change ran."""

@@ -41,6 +41,8 @@ def _surplus(log: ChangeLog, read: Operation, entries: list[Entry]) -> Iterator[
         if change is None:
             if entry.value is not None or not log.has_unknown_delete(key):
                 yield f"{described} belongs to no change, or to one that was rejected.", []
+        elif entry.value is not None and change.operation.invoked > end_of(read):
+            yield f"{described} belongs to a change that began only after the read.", [change]
         elif change.versions[key] != entry.version:
             yield f"{described} belongs to a change with the version {change.versions[key]:x}.", [change]
         elif older is not None and change.applied_by < erased_until:  # The oldest entry may be the value that stayed.

@@ -59,6 +59,7 @@ VIOLATED = {
         entries("b", (2, "2"), (1, "1")),
     ],
     "to one that was rejected": [*TWO, change(3, "fail", a="3"), entries("a", (3, "3"), (2, "2"), (1, "1"))],
+    "began only after the read": [policy(5), entries("a", (1, "1")), change(1, a="1"), entries("a")],
     "a change with the version 2": [*TWO, entries("a", (3, "2"), (1, "1"))],
     "out of order": [*TWO, entries("a", (1, "1"), (2, "2"))],
     "keeps only 1": [*TWO, policy(1), entries("a", (2, "2"), (1, "1"))],
