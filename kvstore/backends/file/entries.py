@@ -39,8 +39,6 @@ SWEEP_MAX = 4
 """The number of expired rows that each write deletes in passing, so that rows that nobody reads do not stay forever."""
 REPLICAS = 1
 """The replica count of a local file, which is reported in results and is the limit for `r` and `w`."""
-
-
 _RECEIPTS = {level: values.Receipt(level=str(level), n=REPLICAS, needed=1, acks=1) for level in Level}
 
 
