@@ -21,18 +21,12 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
 
     from kvstore.api.isolation import default_endpoints
     from kvstore.api.platforms import IS_POSIX
-    from kvstore.cli.common.errors import (
-        CommandFailed,
-        ExitCode,
-        advice_for,
-        describe_error,
-        exit_code_of,
-        not_on_windows,
-    )
+    from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of, not_on_windows
     from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT_HELP, OUTPUTS, credentials_options, file_flag, option
     from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams
     from kvstore.errors import KvstoreError
+    from kvstore.tools.errors import ToolFailed, describe_error
 
 ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")
 """The commands of the atomic operations. Importing their table (kvstore/api/operations.py) would slow every command."""
@@ -243,9 +237,9 @@ def run() -> int:
     except click.ClickException as error:
         error.show()
         return error.exit_code
-    except CommandFailed as error:
+    except ToolFailed as error:
         _print_error(str(error))
-        return error.code
+        return error.code if isinstance(error, CommandFailed) else ExitCode.UNEXPECTED
     except KvstoreError as error:
         _print_error(describe_error(error).rstrip("."), advice_for(error))
         return exit_code_of(error)

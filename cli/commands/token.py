@@ -20,7 +20,7 @@ import click
 from kvstore.api.durations import duration_text, parse_seconds
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.cli.common.connect import with_nodes
-from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
+from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import (
     KEY,
@@ -36,6 +36,7 @@ from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fi
 from kvstore.errors import OutcomeUnknown
 from kvstore.server.auth.permissions import PermissionGrant
 from kvstore.server.auth.rates import parse_rate, rate_text
+from kvstore.tools.errors import describe_error
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes

@@ -18,6 +18,8 @@ from kvstore.errors import NoNodeReachable, ReadTimedOut
 if TYPE_CHECKING:  # Importing the client takes 0.2 s, and `serve` and `--help` do not need it.
     from kvstore.backends.cluster.nodes import Nodes
     from kvstore.backends.store import Store
+    from kvstore.client.async_client import AsyncClient
+    from kvstore.values import Consistency
 
 Result = TypeVar("Result")
 
@@ -116,10 +118,17 @@ def _would_be_created(file: str) -> bool:
     return False
 
 
+def create_client(options: CliOptions, consistency: Consistency | None = None, **store_options: Any) -> AsyncClient:
+    """Return a client for the Store that `create_store()` returns, with a default consistency level."""
+    from kvstore.client.async_client import AsyncClient  # noqa: PLC0415
+
+    return AsyncClient(create_store(options, **store_options), consistency=consistency)
+
+
 def create_store(options: CliOptions, *, routing: bool = False, **store_options: Any) -> Store:
     """Return the Store that `options` select, without opening it. Raises UsageError for an invalid address.
 
-    `store_options` are passed to `store_at()`. By default, requests are not routed directly to a key's replicas,
+    `store_options` go to `store_for_address()`. By default, requests are not routed directly to a key's replicas,
     because fetching the routing table only pays off for many requests.
     """
     from kvstore.client.stores import store_for_address  # noqa: PLC0415

@@ -10,6 +10,7 @@ from enum import IntEnum
 
 from kvstore import errors
 from kvstore.api.connection_problems import connection_problem
+from kvstore.tools.errors import ToolFailed, is_invalid_request, is_missing_key
 
 TOKEN_ADVICE = "set KVSTORE_TOKEN to a valid token, or pass a token file with --token-file or KVSTORE_TOKEN_FILE"
 """The advice that ends a message about a missing or rejected access token."""
@@ -38,7 +39,7 @@ class ExitCode(IntEnum):
     """
 
 
-class CommandFailed(Exception):
+class CommandFailed(ToolFailed):
     """An error that ends a command. The program prints the message on stderr and exits with the given code."""
 
     def __init__(self, message: str, code: ExitCode = ExitCode.UNEXPECTED) -> None:
@@ -68,19 +69,13 @@ EXIT_CODE_BY_ERROR: tuple[tuple[type[errors.KvstoreError], ExitCode], ...] = (
 
 
 def exit_code_of(error: errors.KvstoreError) -> ExitCode:
-    if error.code == "not-found" and not _is_unknown_path(error):
+    if is_missing_key(error):
         return ExitCode.NOT_FOUND
-    # A node's error response always has a code, so a response without one came from another server.
-    if isinstance(error, errors.BadRequest) and error.code == f"status-{error.status}":
+    if isinstance(error, errors.BadRequest) and not is_invalid_request(error):
         return ExitCode.UNREACHABLE
     if isinstance(error, errors.ReadFailed) and error.status == 500:  # A node failed, but no write is in doubt.
         return ExitCode.UNEXPECTED
     return next((code for kind, code in EXIT_CODE_BY_ERROR if isinstance(error, kind)), ExitCode.UNEXPECTED)
-
-
-def _is_unknown_path(error: errors.KvstoreError) -> bool:
-    """Return whether a node responded 404 because it does not serve the path, and not because a key is missing."""
-    return "is_unknown_path" in error.fields
 
 
 def advice_for(error: errors.KvstoreError) -> str:
@@ -88,13 +83,8 @@ def advice_for(error: errors.KvstoreError) -> str:
     # With 403 the token is valid but lacks a permission. An error without a status comes from an engine.
     if isinstance(error, errors.NotAllowed) and error.status not in (403, None):
         return TOKEN_ADVICE
-    if _is_unknown_path(error):
+    if "is_unknown_path" in error.fields:
         return "nothing was changed, because the node runs an older version than this command; upgrade all nodes"
     if exit_code_of(error) is ExitCode.UNREACHABLE and connection_problem(error) is None:
         return "pass other nodes to --endpoints, or start a local cluster with: kvstore dev"
     return ""
-
-
-def describe_error(error: errors.KvstoreError) -> str:
-    """Return an error's message, followed by the HTTP status and error code if the error came from a node."""
-    return error.detail if error.status is None else f"{error.detail} ({error.status} {error.code})"

@@ -44,6 +44,8 @@ class CliOptions:
     w: Count | None = None
     timeout: float | None = None
     """The request timeout in seconds."""
+    routing: bool = True
+    """Whether an import, an export or a rollback sends each request to a node that stores the key."""
     idempotency_key: str | None = None
     receipt: bool = False
     """Whether to print which consistency level and which replicas served each request (the `--receipt` option)."""

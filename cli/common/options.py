@@ -23,7 +23,7 @@ from kvstore.cli.common.terminal.output import note
 OUTPUTS = ("table", "json")
 OUTPUT_HELP = "Output format. [default: table in a terminal, otherwise json]"
 ENDPOINTS_HELP = "Comma-separated addresses of nodes, or etcd://HOST,HOST for etcd, or file:PATH for an embedded store."
-CONSISTENCY_LEVELS = ("strong", "weak", "eventual")
+CONSISTENCY = click.Choice(("strong", "weak", "eventual"))
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -267,29 +267,29 @@ store_options = combine_options([file_option, common_options])
 """The options of commands that work on a cluster, an engine or an embedded store."""
 
 
-def _stored_option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+def stored_option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
     """Return an option whose value goes into CliOptions instead of a parameter of the command function."""
     return option(*flags, expose_value=False, callback=_store_in_options, **settings)
 
 
-timeout_option = _stored_option(
+timeout_option = stored_option(
     "--timeout", type=DURATION, help="Request timeout, such as 250ms, 2s or 1m. [default: 5s]"
 )
 
 
-_consistency_option = _stored_option(
+_consistency_option = stored_option(
     "--consistency",
-    type=click.Choice(CONSISTENCY_LEVELS),
+    type=CONSISTENCY,
     help="Consistency level of the request. [default: the cluster's setting]",
 )
-_r_option = _stored_option("-r", type=COUNT, help="Replicas that must respond to a read: a number, one, quorum or all.")
-_w_option = _stored_option(
+_r_option = stored_option("-r", type=COUNT, help="Replicas that must respond to a read: a number, one, quorum or all.")
+_w_option = stored_option(
     "-w", type=COUNT, help="Replicas that must store a write on disk: a number, one, quorum or all."
 )
-_receipt_option = _stored_option(
+_receipt_option = stored_option(
     "--receipt", is_flag=True, help="Print the consistency level and the replicas that served the request on stderr."
 )
-_idempotency_option = _stored_option(
+_idempotency_option = stored_option(
     "--idempotency-key",
     help="Make the write safe to retry. Repeating the command with the same idempotency key within ten minutes returns "
     "the first result and changes nothing.",
@@ -304,7 +304,7 @@ atomic_options = combine_options([_idempotency_option, _w_option, timeout_option
 """The options of atomic operations. KVSTORE_CONSISTENCY must never weaken them."""
 explicit_consistency_option = click.option(
     "--consistency",
-    type=click.Choice(CONSISTENCY_LEVELS),
+    type=CONSISTENCY,
     expose_value=False,
     callback=_store_in_options,
     help="Consistency level. A weak or eventual change needs no quorum. KVSTORE_CONSISTENCY does not set this option. "

@@ -22,7 +22,7 @@ from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import check_progress, summarize_backup
 from kvstore.cli.common.backups.snapshot import save_snapshot
 from kvstore.cli.common.connect import no_response_as_unreachable
-from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error, exit_code_of
+from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain
@@ -35,6 +35,7 @@ from kvstore.tools.copy.policies import PolicyCopier, compare_policies
 from kvstore.tools.copy.report import CopyReport
 from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard, allow_reverse_copy
 from kvstore.tools.copy.source_records import SourceRecords
+from kvstore.tools.errors import describe_error
 
 COMPLETE_STATUS = "the copy is complete"
 UNFINISHED_COPY_STATUS = "the copy is not complete; run the same command again to resume"

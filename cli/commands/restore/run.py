@@ -9,7 +9,7 @@ from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import backup_errors_as_failures, check_progress, summarize_backup
-from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
+from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import note, show_fields
 from kvstore.cli.common.terminal.progress import ProgressDisplay
@@ -18,6 +18,7 @@ from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
+from kvstore.tools.errors import describe_error
 
 UNFINISHED_STATUS = (
     "the cluster may have only a part of the backup, and rejects requests for data until the restore is finished; "

@@ -31,6 +31,9 @@ class PlannedWrite:
     deadline_s: float | None
     """The time on `_elapsed_s()` at which the value to restore expires."""
 
+    def size(self) -> int:
+        return len(self.step.entry.value or b"") if self.step.entry else 0
+
     def ttl_s(self) -> float | None:
         return None if self.deadline_s is None else min(self.deadline_s - _elapsed_s(), TTL_S_MAX)
 

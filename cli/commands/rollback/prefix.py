@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from datetime import datetime
 from itertools import islice
 from tempfile import SpooledTemporaryFile
@@ -20,7 +20,7 @@ from kvstore.cli.common.keys.results import time_text
 from kvstore.cli.common.terminal.confirmation import confirm, require_terminal
 from kvstore.cli.common.terminal.output import RowStream, escape_unprintable, note, show_fields, wants_json
 from kvstore.cli.common.terminal.progress import ProgressDisplay
-from kvstore.cli.common.transfer.run import run_transfer
+from kvstore.cli.common.transfer import run_transfer
 from kvstore.client.async_client import AsyncClient
 
 TIMEOUT_S = 60.0
@@ -35,6 +35,8 @@ def roll_back_prefix(options: CliOptions, prefix: str, to: datetime, *, dry_run:
         require_terminal()
     if options.timeout == 0:
         raise click.UsageError("Invalid value for --timeout: it must be more than 0. Nothing was changed.")
+    give_up_after_s = options.timeout or TIMEOUT_S
+    options = replace(options, timeout=give_up_after_s, consistency="strong")
     with SpooledTemporaryFile(PLAN_MEMORY_BYTES_MAX) as file, without_creating_file(options) as selected:
         plan = Plan(file)
 
@@ -46,7 +48,7 @@ def roll_back_prefix(options: CliOptions, prefix: str, to: datetime, *, dry_run:
             history = await client._history_store(None)  # noqa: SLF001 - the client has no public method for this
             plan.is_covered = await history.is_covered(prefix, to_unix_ms("to", to))
 
-        _run(selected, read_plan, "Nothing was changed.")
+        run_transfer("rollback", selected, read_plan, lambda: "Nothing was changed.")
         if dry_run:
             _print_all_steps(plan, options.output)
         else:
@@ -57,24 +59,10 @@ def roll_back_prefix(options: CliOptions, prefix: str, to: datetime, *, dry_run:
             return ExitCode.DONE
         if not yes and plan.write_count:
             confirm("Apply this plan?")
-        writer = Writer(plan.write_count, options.timeout or TIMEOUT_S)
+        writer = Writer(plan, give_up_after_s)
         advice = f"The rollback may be partly applied. To finish it, run the command again with --to {time_text(to)}"
-        _run(selected, lambda client, progress: writer.apply(client, plan.writes(), progress), advice)
+        run_transfer("rollback", selected, writer.apply, lambda: advice)
     return _report(plan, writer, {"prefix": prefix, "to": time_text(to)}, options.output)
-
-
-def _run(options: CliOptions, work: Callable[[AsyncClient, ProgressDisplay], Awaitable[None]], state: str) -> None:
-    run_transfer(
-        "rollback",
-        options,
-        lambda client, _prefix, _concurrency, progress: work(client, progress),
-        prefix="",
-        concurrency=1,
-        consistency="strong",
-        give_up_after=options.timeout or TIMEOUT_S,
-        routing=True,
-        describe_state=lambda: state,
-    )
 
 
 def _print_all_steps(plan: Plan, output: str | None) -> None:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from functools import partial
 
-from kvstore.cli.commands.rollback.plan import PlannedWrite
+from kvstore.cli.commands.rollback.plan import Plan, PlannedWrite
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.methods.batches import BYTES_PER_BATCH
 from kvstore.errors import KvstoreError, NotAllowed, OutcomeUnknown, Unavailable, VersionMismatch
+from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy, in_batches
 from kvstore.values import Delete, Put
 
 KEYS_PER_BATCH = 100
@@ -24,8 +22,8 @@ EXPIRY_TOLERANCE_S = 5.0
 class Writer:
     """Applies a plan, and records the outcome for each key."""
 
-    def __init__(self, total: int, give_up_after_s: float) -> None:
-        self._total = total
+    def __init__(self, plan: Plan, give_up_after_s: float) -> None:
+        self._plan = plan
         self._give_up_after_s = give_up_after_s
         self.done = Counter[str]()
         """The number of applied steps for each action, and under "expired" those that had nothing left to do."""
@@ -34,35 +32,25 @@ class Writer:
         self.rejection = ""
         """The error message for the first rejected key."""
 
-    async def apply(self, client: AsyncClient, writes: Iterable[PlannedWrite], progress: ProgressDisplay) -> None:
+    async def apply(self, client: AsyncClient, progress: ProgressDisplay) -> None:
         """Apply the writes. Raises KvstoreError if a permission is missing, or no write succeeds in time."""
-        for batch in _in_batches(writes):
-            pending = batch
-            deadline_s = time.monotonic() + self._give_up_after_s
-            while failed := await self._send(client, pending):
-                if len(failed) < len(pending):
-                    deadline_s = time.monotonic() + self._give_up_after_s
-                elif time.monotonic() > deadline_s:
-                    raise failed[0][1]
-                pending = [write for write, _ in failed]
-                await asyncio.sleep(RETRY_S)
+        retries = RetryPolicy((Unavailable, OutcomeUnknown), self._give_up_after_s, RETRY_S)
+        settle = partial(self._settle, client)
+        writer = BulkWriter[PlannedWrite, Put | Delete](PlannedWrite.operation, client.batch, settle, retries, RETRY_S)
+        total = self._plan.write_count
+        for batch in in_batches(self._plan.writes(), PlannedWrite.size, count_max=KEYS_PER_BATCH):
+            await writer.write(batch)
             count = self.done.total() + len(self.changed) + len(self.rejected)
-            progress.show(f"rollback: {count:,} of {self._total:,} keys", count, self._total)
+            progress.show(f"rollback: {count:,} of {total:,} keys", count, total)
 
-    async def _send(self, client: AsyncClient, writes: list[PlannedWrite]) -> list[tuple[PlannedWrite, KvstoreError]]:
-        """Send one batch, and return the writes to retry with their errors."""
-        operations = [write.operation() for write in writes]
-        try:
-            results = await client.batch(operations)
-        except (Unavailable, OutcomeUnknown) as error:
-            return [(write, error) for write in writes]
-        failed: list[tuple[PlannedWrite, KvstoreError]] = []
-        for write, operation, result in zip(writes, operations, results, strict=True):
+    async def _settle(
+        self, client: AsyncClient, outcomes: list[Outcome[PlannedWrite, Put | Delete]]
+    ) -> list[PlannedWrite]:
+        """Record the outcomes. No write is sent again, because a key that has changed since the plan is skipped."""
+        for write, operation, result in outcomes:
             if isinstance(result, NotAllowed):
                 raise result
-            if isinstance(result, Unavailable | OutcomeUnknown):
-                failed.append((write, result))
-            elif isinstance(result, VersionMismatch) and not await _is_applied(client, write):
+            if isinstance(result, VersionMismatch) and not await _is_applied(client, write):
                 self.changed.append(write.step.key)
             elif isinstance(result, KvstoreError) and not isinstance(result, VersionMismatch):
                 self.rejected.append(write.step.key)
@@ -71,7 +59,7 @@ class Writer:
                 self.done["put"] += 1
             else:
                 self.done["delete" if write.step.version else "expired"] += 1
-        return failed
+        return []
 
 
 async def _is_applied(client: AsyncClient, write: PlannedWrite) -> bool:
@@ -85,17 +73,3 @@ async def _is_applied(client: AsyncClient, write: PlannedWrite) -> bool:
     if current.expires_in is None or (ttl_s := write.ttl_s()) is None:
         return current.expires_in is None and planned.ttl is None
     return abs(current.expires_in - ttl_s) <= EXPIRY_TOLERANCE_S
-
-
-def _in_batches(writes: Iterable[PlannedWrite]) -> Iterator[list[PlannedWrite]]:
-    batch: list[PlannedWrite] = []
-    size = 0
-    for write in writes:
-        write_size = len(write.step.entry.value or b"") if write.step.entry else 0
-        if batch and (len(batch) == KEYS_PER_BATCH or size + write_size > BYTES_PER_BATCH):
-            yield batch
-            batch, size = [], 0
-        batch.append(write)
-        size += write_size
-    if batch:
-        yield batch

@@ -15,9 +15,9 @@ from rich.text import Text
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.commands.top.render import render_report
 from kvstore.cli.commands.top.source import StatsSource
-from kvstore.cli.common.errors import describe_error
 from kvstore.cli.common.terminal.output import escape_unprintable
 from kvstore.errors import KvstoreError
+from kvstore.tools.errors import describe_error
 
 if IS_POSIX:
     import termios

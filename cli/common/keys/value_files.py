@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import os
 import shlex
-import stat
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO
 
 import click
 
-from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import note
 from kvstore.errors import TooLarge
+from kvstore.tools.files import read_limited, replacing
 
+TERMINAL_INPUT_NOTICE = "kvstore: reading from the terminal; to finish, press Ctrl-D at the start of a line"
 _EMBEDDED_STORE_ADVICE = "To use the file as an embedded store, put --file before the command: kvstore --file PATH ..."
 """Advice for a user who may have confused two options that are both called `--file`.
 
@@ -25,24 +25,10 @@ After `put` or `get`, the option names a file with the value. Before the command
 """
 
 
-def read_limited(source: BinaryIO, json_bytes_max: int | None = None) -> bytes:
-    """Read a stream to its end, but raise TooLarge instead of reading more than any node accepts.
-
-    `json_bytes_max` is the limit if the stream is a JSON document that contains values, and not a single value.
-    """
-    if json_bytes_max is not None:
-        if len(document := source.read(json_bytes_max + 1)) > json_bytes_max:
-            raise TooLarge(
-                f"the JSON input is larger than {json_bytes_max:,} bytes, which is more than any node accepts"
-            )
-        return document
-    value = source.read(VALUE_BYTES_CEILING + 1)
-    if len(value) > VALUE_BYTES_CEILING:
-        raise TooLarge(
-            f"the value is larger than {VALUE_BYTES_CEILING:,} bytes, which is more than any node accepts "
-            "(a node's limit is set by --value-bytes-max and is 1 MiB by default)"
-        )
-    return value
+def _read_document(source: BinaryIO, bytes_max: int) -> bytes:
+    if len(document := source.read(bytes_max + 1)) > bytes_max:
+        raise TooLarge(f"the JSON input is larger than {bytes_max:,} bytes, which is more than any node accepts")
+    return document
 
 
 def read_value(argument: str | None, file: str | None) -> bytes:
@@ -71,15 +57,16 @@ def read_value(argument: str | None, file: str | None) -> bytes:
 
 
 def read_file(path: str, json_bytes_max: int | None = None) -> bytes:
-    """Return the contents of a file, or of stdin for `-`. Raises UsageError if the input is unreadable or too large."""
+    """Return the contents of a file, or of stdin for `-`. Raises UsageError if the input is unreadable or too large.
+
+    `json_bytes_max` is the limit if the file is a JSON document that contains values, and not a single value.
+    """
     source_name = "standard input" if path == "-" else repr(path)
     try:
-        if path != "-":
-            with Path(path).open("rb") as file:
-                return read_limited(file, json_bytes_max)
-        if sys.stdin.isatty():
-            note("kvstore: reading from the terminal; to finish, press Ctrl-D at the start of a line")
-        return read_limited(sys.stdin.buffer, json_bytes_max)
+        if path == "-" and sys.stdin.isatty():
+            note(TERMINAL_INPUT_NOTICE)
+        with nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as file:
+            return read_limited(file) if json_bytes_max is None else _read_document(file, json_bytes_max)
     except OSError as error:
         raise click.UsageError(f"Cannot read {source_name}: {error.strerror}. Nothing was written.") from error
     except TooLarge as error:
@@ -106,30 +93,19 @@ def write_file(path: Path, value: bytes) -> None:
     A regular file is replaced atomically, so it is unchanged after a failure. A pipe or a device is written directly.
     """
     try:
-        old_stat = path.stat() if path.exists() else None
-        if old_stat is None or stat.S_ISREG(old_stat.st_mode):
-            run(_replace_atomically(path.resolve(), value, old_stat))  # Resolving the path preserves a symbolic link.
-        else:
+        if path.exists() and not path.is_file():
             path.write_bytes(value)
+        else:
+            run(_replace_atomically(path, value))
     except OSError as error:
         raise CommandFailed(f"Cannot write {str(path)!r}: {error.strerror}. The file was not changed.") from error
 
 
-async def _replace_atomically(path: Path, value: bytes, old_stat: os.stat_result | None) -> None:
-    """Write the value to a temporary file with the old file's permissions, and rename that file to `path`.
+async def _replace_atomically(path: Path, value: bytes) -> None:
+    """Replace a file with the value.
 
     This function is a coroutine only so that Ctrl-C cannot leave the temporary file behind. Under `signals.run()`, a
     signal takes effect only at an `await`, and this function has none.
     """
-    temporary = path.with_name(f".kvstore-{os.getpid()}")
-    try:
-        with temporary.open("wb") as file:
-            if old_stat is not None:
-                temporary.chmod(stat.S_IMODE(old_stat.st_mode))
-            file.write(value)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    except OSError:
-        temporary.unlink(missing_ok=True)
-        raise
+    with replacing(path) as file:
+        file.write(value)

@@ -17,7 +17,7 @@ from kvstore.backends.events import EventBatch
 from kvstore.backends.local_store import LocalStore
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.errors import ReadTimedOut
-from kvstore.tools.copy.endpoint import BACKOFF, PROBE_REJECTIONS, TRANSIENT_ERRORS, StoreEndpoint, is_probe
+from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, RETRY_PAUSE_S, TRANSIENT_ERRORS, StoreEndpoint, is_probe
 
 PENDING_BYTES_MAX = 128 << 20
 """The memory limit for the names of changed keys that still have to be copied, enough for about a million.
@@ -95,7 +95,7 @@ class ChangeTracker:
             with suppress(*TRANSIENT_ERRORS):
                 await self._watch()
                 break
-            await asyncio.sleep(BACKOFF.first_s)
+            await asyncio.sleep(RETRY_PAUSE_S)
         await self._wait_until(lambda: self._is_current)
 
     async def _send_probe(self) -> None:

@@ -10,13 +10,12 @@ import asyncio
 import re
 import secrets
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import cached_property, partial
 from itertools import islice, pairwise
 from math import inf
 from time import monotonic
-from typing import TypeVar
 
 from kvstore import errors
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
@@ -27,15 +26,14 @@ from kvstore.backends.history import history_store_of
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import BatchResults, CallOptions, ListOptions, Store
 from kvstore.cluster.model.policies import Policy, PolicyTable
-from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError
+from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy, in_batches
 from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
 from kvstore.values import Delete, Entry, Get, Put, Value
 
 ATTEMPT_TIMEOUT_S = 20.0
 """The maximum timeout of a single attempt."""
-BACKOFF = BackoffSchedule(first_s=0.2, max_s=0.2)
-"""The pause between attempts is constant and has no jitter."""
+RETRY_PAUSE_S = 0.2
 TRANSIENT_ERRORS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
 REJECTIONS = (errors.BadRequest, errors.NotAllowed)
 """The errors with which a store permanently rejects a key."""
@@ -53,7 +51,6 @@ large batch expire late.
 CONCURRENT_SECTIONS = 3
 """How many sections of a listing are fetched at once. etcd then prepares one page while the copy decodes another."""
 is_probe = re.compile(re.escape(PROBE_PREFIX) + "[0-9a-f]{16}$").search
-T = TypeVar("T")
 _SectionPage = tuple[list[KeyState], ListOptions, str | None]
 """The keys of a page, the section of the listing that it belongs to, and the `after` argument for the next page."""
 
@@ -64,12 +61,14 @@ class StoreEndpoint:
     def __init__(self, store: Store, prefix: str, timeout_s: float, on_retry: Callable[[Exception], None]) -> None:
         """Wrap an open store for use in a copy.
 
-        Each request is retried for `timeout_s` seconds, and `on_retry` gets the error before each retry.
+        Each request is retried for `timeout_s` seconds, unless it has met corrupt data. `on_retry` gets the error
+        before each retry.
         """
         self.store = store
         self.prefix = prefix
         self.timeout_s = timeout_s
-        self._on_retry = on_retry
+        self._retries = RetryPolicy(TRANSIENT_ERRORS, timeout_s, RETRY_PAUSE_S, on_retry, lasting_code="damaged")
+        self.retry = self._retries.run
         self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
         """The shortest TTL that the store accepts. An engine reports its own minimum when it rejects a shorter TTL."""
@@ -219,45 +218,46 @@ class StoreEndpoint:
 
     async def write(self, pairs: Sequence[KeyPair]) -> dict[str, KvstoreError]:
         """Write or delete each key to match the source. Return the error for each key that the store rejects."""
-        pending = {pair.key: pair for pair in pairs}
         refused: dict[str, KvstoreError] = {}
 
-        async def attempt() -> None:
-            batch = [*_next_batch(pending.values())]
-            ttl_s_min = self._ttl_s_min
-            results = await send_halving_if_too_large(self._send, [_operation(pair, ttl_s_min) for pair in batch])
-            failed: list[KvstoreError] = []
+        async def settle(outcomes: list[Outcome[KeyPair, Put | Delete]]) -> list[KeyPair]:
+            too_short = []
             conflicts = []
-            for pair, result in zip(batch, results, strict=True):
-                if (shortest_s := _shortest_ttl_s(result)) > ttl_s_min:
+            for pair, operation, result in outcomes:
+                if shortest_s := _required_ttl_s(operation, result):
                     self._ttl_s_min = shortest_s
+                    too_short.append(pair)
                 elif isinstance(result, REJECTIONS):
-                    refused[pending.pop(pair.key).key] = result
+                    refused[pair.key] = result
                 elif isinstance(result, errors.ConditionFailed):
-                    conflicts.append(pair.key)
+                    conflicts.append(pair)
                 elif isinstance(result, KvstoreError):
-                    failed.append(result)
-                else:
-                    del pending[pair.key]
-            if conflicts:
-                await self._recheck_conflicts(conflicts, pending)
-            if len(failed) == len(results):
-                raise failed[0]
+                    raise result
+            return too_short + await self._recheck(conflicts)
 
-        while pending:
-            await self.retry(attempt)
+        writer = BulkWriter(self._operation, partial(send_halving_if_too_large, self._send), settle, self._retries)
+        for batch in in_batches(pairs, lambda pair: pair.has_ttl, EXPIRING_MAX):
+            await writer.write(batch)
         return refused
 
-    async def _recheck_conflicts(self, keys: list[str], pending: dict[str, KeyPair]) -> None:
-        """Re-read keys whose conditional write failed, and keep them pending only if they still have to be written.
+    async def _recheck(self, conflicts: list[KeyPair]) -> list[KeyPair]:
+        """Re-read keys whose conditional write failed, and return those that still have to be written.
 
         Usually an earlier attempt succeeded and its response was lost. A delete is not retried, so that a value that
         another client has just written is kept.
         """
-        for key, found in (await self.read(keys)).items():
-            pair = pending.pop(key)._replace(found=found)
-            if pair.wanted and pair.difference:
-                pending[key] = pair
+        found = await self.read([pair.key for pair in conflicts]) if conflicts else {}
+        unread = [pair for pair in conflicts if pair.key not in found]
+        current = [pair._replace(found=found[pair.key]) for pair in conflicts if pair.key in found]
+        return unread + [pair for pair in current if pair.wanted and pair.difference]
+
+    def _operation(self, pair: KeyPair) -> Put | Delete:
+        key, wanted, found = pair
+        version = found.version if found else None
+        if wanted is None:
+            return Delete(key, version)
+        ttl_s = None if wanted.expires_s == inf else max(self._ttl_s_min, round(wanted.expires_s - monotonic(), 1))
+        return Put(key, wanted.value, version, ttl=ttl_s, content_type=wanted.content_type)
 
     async def _send(self, operations: Sequence[Put | Delete]) -> BatchResults:
         """Send the operations as a batch. Send a single operation as a plain write, which has no JSON overhead."""
@@ -285,53 +285,20 @@ class StoreEndpoint:
         history = history_store_of(self.store, min(timeout_s, self.timeout_s))
         await (history.remove_policy(prefix) if policy is None else history.set_policy(prefix, policy))
 
-    async def retry(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
-        """Call `attempt` until it succeeds or the timeout expires.
-
-        Errors about corrupt data, and the error types in `final`, are not retried.
-        """
-        deadline_s = monotonic() + self.timeout_s
-        pause_s = BACKOFF.first_s
-        while True:
-            try:
-                return await attempt()
-            except TRANSIENT_ERRORS as error:
-                if monotonic() > deadline_s or error.code == "damaged" or isinstance(error, final):
-                    raise
-                self._on_retry(error)
-            await asyncio.sleep(pause_s)
-            pause_s = BACKOFF.next_delay_s(pause_s)
-
-
-def _next_batch(pairs: Iterable[KeyPair]) -> Iterator[KeyPair]:
-    expiring = 0
-    for pair in pairs:
-        expiring += pair.has_ttl
-        if expiring > EXPIRING_MAX:
-            return
-        yield pair
-
 
 def _is_invalid_key(result: object) -> bool:
     """Return True if a read failed because the key is invalid in this store, which means that it cannot exist there."""
     return isinstance(result, errors.BadRequest) and not isinstance(result, errors.TooLarge)
 
 
-def _shortest_ttl_s(result: object) -> float:
-    """Return the store's minimum TTL if a write was rejected because of its TTL, or else 0."""
-    fields = result.fields if isinstance(result, KvstoreError) else {}
-    return fields.get("limit", 0) if fields.get("feature") == "ttl" else 0
+def _required_ttl_s(operation: Put | Delete, result: object) -> float:
+    """Return the store's minimum TTL if a write was rejected because its TTL is shorter, or else 0."""
+    if isinstance(result, KvstoreError) and result.fields.get("feature") == "ttl" and isinstance(operation, Put):
+        shortest_s: float = result.fields.get("limit", 0)
+        return shortest_s if isinstance(operation.ttl, int | float) and operation.ttl < shortest_s else 0
+    return 0
 
 
 def _item(entry: Entry | Value) -> KeyState:
     expires_s = inf if entry.expires_in is None else monotonic() + entry.expires_in
     return KeyState(entry.key, entry.value or b"", entry.content_type, expires_s, entry.version)
-
-
-def _operation(pair: KeyPair, ttl_s_min: float) -> Put | Delete:
-    key, wanted, found = pair
-    version = found.version if found else None
-    if wanted is None:
-        return Delete(key, version)
-    ttl_s = None if wanted.expires_s == inf else max(ttl_s_min, round(wanted.expires_s - monotonic(), 1))
-    return Put(key, wanted.value, version, ttl=ttl_s, content_type=wanted.content_type)

@@ -16,8 +16,8 @@ from urllib.parse import urlencode
 import pytest
 
 from kvstore import Put, connect
-from kvstore.cli.commands.export.target_directory import TargetDirectory
-from kvstore.cli.common.transfer.export_format import MANIFEST_PATH
+from kvstore.tools.transfer.export_format import MANIFEST_PATH
+from kvstore.tools.transfer.target_directory import TargetDirectory
 from tests.e2e.cli.directories import contents
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.commands.import_.source_directory import SourceDirectory, SourceFile
+from kvstore.tools.transfer.source_directory import SourceDirectory, SourceFile
 from tests.e2e.cli.directories import contents
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import is_running, wait_until

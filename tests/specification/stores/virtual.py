@@ -22,14 +22,14 @@ from typing import Any
 import time_machine
 
 from kvstore.backends.file import transaction_runner
-from kvstore.cli.commands.import_ import loader
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.storage import unpatched
+from kvstore.tools.transfer import loader
 from tests.specification.stores.environments import Environment
 from tests.support.virtual_time import WALL_START_MS, VirtualTimeLoop
 
 HOST = "127.0.0.1"
-PACKAGES = ("backends", "client", "server", "cli.common", "tools.backup", "tools.copy")
+PACKAGES = ("backends", "client", "server", "cli.common", "tools.backup", "tools.copy", "tools.transfer")
 """The packages that read a clock. They are imported in advance, so that none keeps the virtual clock afterwards."""
 
 

@@ -10,13 +10,13 @@ import pytest
 
 from kvstore import AsyncClient, Put
 from kvstore.backends.file.store import FileStore
-from kvstore.cli.commands.export.command import export_keys
-from kvstore.cli.commands.export.target_directory import TargetDirectory
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copier import Copier
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.report import CopyReport
+from kvstore.tools.transfer.directory_export import export_keys
+from kvstore.tools.transfer.target_directory import TargetDirectory
 from kvstore.values import ListPage
 
 
@@ -48,5 +48,5 @@ async def test_copy_and_export_continue_past_empty_pages(
         assert report.checked == 3
 
         with TargetDirectory(tmp_path / "export") as directory:
-            await export_keys(directory, new, "", 2, ProgressDisplay())
+            await export_keys(directory, new, ProgressDisplay(), "", 2, False)
     assert {file.name: file.read_text() for file in directory.path.iterdir()} == dict.fromkeys("beg", "old")

@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.cli.commands.import_.command import import_files
-from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.async_client import AsyncClient
+from kvstore.tools.errors import ToolFailed
+from kvstore.tools.transfer.directory_import import import_files
 
 pytest.importorskip("fcntl", reason="export does not run on Windows")
 
-from kvstore.cli.commands.export.command import export_keys
-from kvstore.cli.commands.export.target_directory import TargetDirectory
+from kvstore.tools.transfer.directory_export import export_keys
+from kvstore.tools.transfer.target_directory import TargetDirectory
 
 
 async def test_import_overwrites_a_corrupt_value(db: AsyncClient, path: Path, tmp_path: Path) -> None:
@@ -28,7 +28,7 @@ async def test_import_overwrites_a_corrupt_value(db: AsyncClient, path: Path, tm
         connection.execute("UPDATE entries SET value = x'39'")
     (tmp_path / "in").mkdir()
     (tmp_path / "in" / "a").write_text("new")
-    report = await import_files(tmp_path / "in", db, "", 1, ProgressDisplay())
+    report = await import_files(tmp_path / "in", db, ProgressDisplay(), "", 1)
     assert report.counts["stored"] == 1
     assert [entry.value async for entry in db.list(values=True)] == [b"new"]
 
@@ -36,7 +36,7 @@ async def test_import_overwrites_a_corrupt_value(db: AsyncClient, path: Path, tm
 async def test_new_keys_do_not_hide_deleted_keys_in_an_export(
     db: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.cli.commands.export.listed_keys.MEMORY_BYTES_MAX", 1)
+    monkeypatch.setattr("kvstore.tools.transfer.listed_keys.MEMORY_BYTES_MAX", 1)
     await db.batch([kvstore.Put(key, "") for key in "bdfh"])
     changes = [kvstore.Delete("b"), kvstore.Delete("h"), *(kvstore.Put(key, "") for key in "aceg")]
 
@@ -58,7 +58,7 @@ async def test_new_keys_do_not_hide_deleted_keys_in_an_export(
     client: Any = ChangingClient()
     progress = ProgressDisplay()
     with TargetDirectory(tmp_path / "out") as target:
-        report = await export_keys(target, client, "", 2, progress)
+        report = await export_keys(target, client, progress, "", 2, False)
     assert report.counts == {"written": 2, "unchanged": 0, "gone": 2}
     assert (progress.done, progress.total) == (4, 4)
 
@@ -72,6 +72,6 @@ async def test_export_stops_writing_when_the_disk_is_full(db: AsyncClient, tmp_p
                 raise OSError(errno.ENOSPC, "No space left on device")
             return super().store(key, stored)
 
-    with FullDirectory(tmp_path / "out") as target, pytest.raises(CommandFailed, match="At least 2 of 4 keys"):
-        await export_keys(target, db, "", 2, ProgressDisplay())
+    with FullDirectory(tmp_path / "out") as target, pytest.raises(ToolFailed, match="At least 2 of 4 keys"):
+        await export_keys(target, db, ProgressDisplay(), "", 2, False)
     assert sorted(file.name for file in (tmp_path / "out").iterdir()) == ["a", "b"]

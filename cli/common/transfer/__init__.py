@@ -1,1 +1,0 @@
-"""Code that `import` and `export` share."""

@@ -1,0 +1,108 @@
+"""Writes many keys in batches, for copy, import and rollback.
+
+A write whose outcome is unknown is sent again, so it must be safe to repeat. Copy and rollback make each write
+conditional on the version that it replaces, and reread the key after a conflict. An import repeats the same value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic
+from typing import Generic, TypeVar
+
+from kvstore.api.limits import OPERATIONS_MAX
+from kvstore.errors import KvstoreError
+
+BATCH_BYTES = 2 << 20
+"""The most bytes of values in one batch. Larger batches are no faster, and need more memory."""
+
+T = TypeVar("T")
+Write = TypeVar("Write")
+Operation = TypeVar("Operation")
+Outcome = tuple[Write, Operation, object]
+"""A write, the operation that was sent for it, and the operation's result or KvstoreError."""
+
+
+@dataclass(frozen=True)
+class RetryPolicy:
+    """Which errors are retried, and for how long. By default, none is."""
+
+    transient: tuple[type[KvstoreError], ...] = ()
+    timeout_s: float = 0.0
+    pause_s: float = 0.0
+    on_retry: Callable[[Exception], None] | None = None
+    lasting_code: str | None = None
+    """The code with which an error of a transient class is not retried."""
+
+    async def run(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
+        """Call `attempt` until it succeeds or the timeout expires. The error types in `final` are not retried."""
+        deadline_s = monotonic() + self.timeout_s
+        while True:
+            try:
+                return await attempt()
+            except self.transient as error:
+                if monotonic() > deadline_s or error.code == self.lasting_code or isinstance(error, final):
+                    raise
+                if self.on_retry:
+                    self.on_retry(error)
+            await asyncio.sleep(self.pause_s)
+
+
+@dataclass(frozen=True)
+class BulkWriter(Generic[Write, Operation]):
+    """Sends batches of writes, and retries those that fail with a transient error."""
+
+    operation_of: Callable[[Write], Operation]
+    """Is called for every attempt, so that a retry does not extend a TTL."""
+    send: Callable[[Sequence[Operation]], Awaitable[Sequence[object]]]
+    """Sends one batch, and returns a result or a KvstoreError for each operation."""
+    settle: Callable[[list[Outcome[Write, Operation]]], Awaitable[Iterable[Write]]]
+    """Receives the successes and the lasting errors of an attempt, and returns the writes to send again."""
+    retries: RetryPolicy = RetryPolicy()
+    partial_failure_pause_s: float = 0.0
+    """The pause after an attempt in which only some of the writes failed with a transient error."""
+
+    async def write(self, batch: Sequence[Write]) -> None:
+        """Send a batch until all its writes are settled. Raises KvstoreError if none is settled within the timeout."""
+        while batch:
+            settled, failed = await self.retries.run(partial(self._attempt, batch))
+            batch = [*failed, *await self.settle(settled)]
+            if failed:
+                await asyncio.sleep(self.partial_failure_pause_s)
+
+    async def _attempt(self, batch: Sequence[Write]) -> tuple[list[Outcome[Write, Operation]], list[Write]]:
+        """Return the outcomes to settle and the writes to retry. If all writes must be retried, raise their error."""
+        operations = [self.operation_of(write) for write in batch]
+        settled: list[Outcome[Write, Operation]] = []
+        failed: list[tuple[Write, KvstoreError]] = []
+        for write, operation, result in zip(batch, operations, await self.send(operations), strict=True):
+            if isinstance(result, self.retries.transient):
+                failed.append((write, result))
+            else:
+                settled.append((write, operation, result))
+        if not settled:
+            raise failed[0][1]
+        return settled, [write for write, _ in failed]
+
+
+def in_batches(
+    writes: Iterable[T], size_of: Callable[[T], int], size_max: int = BATCH_BYTES, count_max: int = OPERATIONS_MAX
+) -> Iterator[list[T]]:
+    """Group writes into batches within both limits. A write that exceeds `size_max` gets a batch of its own."""
+    batch: list[T] = []
+    size = 0
+    for write in writes:
+        write_size = size_of(write)
+        if batch and size + write_size > size_max:
+            yield batch
+            batch, size = [], 0
+        batch.append(write)
+        size += write_size
+        if len(batch) == count_max:  # The next write may come from a slow pipe, so a full batch does not wait for it.
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch

@@ -1,0 +1,83 @@
+"""Exports keys as the files of a directory. This module cannot be imported on Windows."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from threading import Event
+
+from kvstore.client.async_client import AsyncClient
+from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.tools.errors import ToolFailed
+from kvstore.tools.progress import Progress
+from kvstore.tools.transfer.export_source import Item, open_source
+from kvstore.tools.transfer.listed_keys import ListedKeys
+from kvstore.tools.transfer.report import SkippedFile, TransferReport
+from kvstore.tools.transfer.target_directory import TargetDirectory
+
+BLOCK_KEYS = 32
+"""The number of files that a thread writes at a time. Handing over each file separately costs as much as writing it."""
+
+
+async def export_keys(
+    target: TargetDirectory, client: AsyncClient, progress: Progress, prefix: str, concurrency: int, snapshot: bool
+) -> TransferReport:
+    """Write each key that starts with `prefix` to a file whose path omits the prefix, and return the report.
+
+    A problem with a single key goes into the report. A problem that affects all keys raises KvstoreError or
+    ToolFailed. Keys that are created after the first listing are not exported.
+    """
+    report = TransferReport({"written": 0, "unchanged": 0, "gone": 0}, "others")
+    must_stop = Event()
+
+    def store_block(block: list[Item]) -> tuple[list[bool | SkippedFile], OSError | None]:
+        """Return the result for each key until an error affects all keys, and that error if this block met it."""
+        results: list[bool | SkippedFile] = []
+        for key, stored in block:
+            if must_stop.is_set():
+                break
+            try:
+                results.append(target.store(key, stored))
+            except OSError as error:
+                if target.affects_all_keys(error):
+                    must_stop.set()
+                    return results, error
+                results.append(SkippedFile(prefix + key, f"cannot be written: {error.strerror}"))
+        return results, None
+
+    async def export_block(block: list[Item]) -> None:
+        results, error = await asyncio.to_thread(store_block, block)
+        for result in results:
+            if isinstance(result, SkippedFile):
+                report.failed.append(result)
+            else:
+                report.counts["written" if result else "unchanged"] += 1
+            progress.advance()
+        if error is not None:
+            exported = report.counts["written"] + report.counts["unchanged"]  # Other threads may have written more.
+            raise ToolFailed(
+                f"Cannot write to {target.path}: {error.strerror}. At least {exported} of {progress.total} keys "
+                "were exported. Fix the problem, and run the same command again to resume."
+            ) from error
+
+    def count_gone(total_gone: int) -> None:
+        while report.counts["gone"] < total_gone:
+            report.counts["gone"] += 1
+            progress.advance()
+
+    async with open_source(client, prefix, snapshot) as pages:
+        with closing(ListedKeys()) as listed:
+            # Whether a key can have its own path depends on later keys, so a first listing finds all the directories.
+            async for page in pages(False):
+                target.reserve_directories(key for key, _ in page)
+                listed.add(key for key, _ in page)
+            listed.rewind()
+            progress.start(listed.total)
+            async for page in pages(True):
+                items = [(key, stored) for key, stored in page if listed.take(key)]
+                count_gone(listed.skipped)
+                blocks = (items[start : start + BLOCK_KEYS] for start in range(0, len(items), BLOCK_KEYS))
+                await for_each_concurrently(blocks, export_block, concurrency)
+            count_gone(report.counts["gone"] + listed.total - progress.done)  # The other keys were not listed again.
+    report.warning_keys = target.unrelated_keys()
+    return report

@@ -1,0 +1,151 @@
+"""Reads CSV files as spreadsheets and databases save them, and converts the rows of any table to records."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterator
+from itertools import chain
+
+from kvstore.api.limits import VALUE_BYTES_CEILING
+from kvstore.api.text_values import BYTE_ORDER_MARK
+from kvstore.tools.transfer.formats.csv_layout import (
+    DEFAULT_OPTIONS,
+    CsvOptions,
+    Layout,
+    column_name,
+    quoting_error,
+    read_layout,
+)
+from kvstore.tools.transfer.formats.records import (
+    VALUE_FIELDS,
+    InvalidInput,
+    Position,
+    Record,
+    Records,
+    Warnings,
+    record_from_fields,
+)
+from kvstore.tools.transfer.formats.text_source import TextSource
+from kvstore.tools.transfer.formats.text_tables import Rows, is_text_table, split_text_table
+
+CELL_CHARACTERS_MAX = 2 * VALUE_BYTES_CEILING
+"""The longest cell, which has room for the largest value in base64. It limits the memory for an unclosed quote."""
+_TOTAL_LABELS = ("total", "totals", "subtotal", "grand total", "sum")
+_RULE = re.compile(r" *(:?-{3,}[-+]*:?)? *")
+"""Matches each cell of the line of dashes under the header of a database's output."""
+_AMBIGUOUS_NUMBER = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
+"""Matches a number such as 1.500, whose separator marks decimals in some countries and thousands in others."""
+_DATABASE_ESCAPE = re.compile(r"\\[\\nrt]|^\\N$")
+"""Matches the escapes in the tab-separated output of PostgreSQL and MySQL."""
+
+
+def read_csv(source: TextSource, options: CsvOptions = DEFAULT_OPTIONS) -> Records:
+    """Read a table with a key column and a value column, and optionally the other fields of a JSON Lines record."""
+    if not source.head.strip():
+        return
+    csv.field_size_limit(CELL_CHARACTERS_MAX)
+    layout, lines = read_layout(source.lines(), options, source.warnings)
+    first_line = next(lines, "")
+    split = split_text_table if is_text_table(layout, first_line) else _split_csv
+    for row in split(chain([first_line], lines), layout, source.warnings):
+        if isinstance(row, InvalidInput):
+            yield row
+            continue
+        position, cells = row
+        if any(cell.strip() for cell in cells):
+            try:
+                yield _record_of(cells, layout, position, source.warnings)
+            except ValueError as error:
+                yield InvalidInput(position, error)
+
+
+def _split_csv(lines: Iterator[str], layout: Layout, warnings: Warnings) -> Rows:
+    if layout.has_leading_spaces or layout.is_aligned:
+        cause = "the header has spaces around its names, so such spaces are ignored in all rows"
+        warnings.add(Position(layout.line), cause)
+    rows = csv.reader(
+        _warn_of_literal_quotes(lines, layout, warnings),
+        delimiter=layout.delimiter,
+        quotechar=layout.quote,
+        skipinitialspace=layout.has_leading_spaces,
+        strict=True,
+    )
+    while True:
+        position = Position(layout.line + rows.line_num + 1)
+        try:
+            row = next(rows, None)
+        except csv.Error as error:
+            raise quoting_error(position, error) from None
+        if row is None:
+            return
+        if rows.line_num == 1 and layout.header and "-" in "".join(row) and all(map(_RULE.fullmatch, row)):
+            warnings.add(position, "the row of dashes is ignored")
+            continue
+        if any(cell.endswith("\\") for cell in row[:-1]):
+            warnings.add(position, "a backslash does not escape the delimiter; if it should, use double quotes instead")
+        if layout.delimiter == "\t" and any(map(_DATABASE_ESCAPE.search, row)):
+            warnings.add(position, r"escapes such as \n, \\ and \N are stored as written; export a database as CSV")
+        yield position, [cell.rstrip(" ") for cell in row] if layout.is_aligned else row
+
+
+def _warn_of_literal_quotes(lines: Iterator[str], layout: Layout, warnings: Warnings) -> Iterator[str]:
+    """Yield the lines, and warn of needless quotes between tabs or bars, where many programs write quotes as data."""
+    may_be_literal = layout.delimiter in "\t|" and '"' not in layout.header and layout.quote == '"'
+    for number, line in enumerate(lines, layout.line + 1):
+        cells = line.split(layout.delimiter) if may_be_literal and '"' in line else ()
+        if any(re.fullmatch(r'\s*"[^"]*"\s*', cell) for cell in cells):
+            warnings.add(Position(number), 'the quotes around a cell are removed; to keep them, write """text"""')
+        yield line
+
+
+def _record_of(row: list[str], layout: Layout, position: Position, warnings: Warnings) -> Record:
+    width, reference = len(layout.names), "the header" if layout.header else "the first row"
+    if any(cell.strip() for cell in row[width:]):
+        raise ValueError(
+            f"the row has {len(row)} cells, but {reference} has {width}; put double quotes around a cell that contains "
+            f"{layout.delimiter!r}"
+        )
+    fields = {field: cell for field, cell in zip(layout.fields, row, strict=False) if field}
+    if "key" not in fields or fields.keys().isdisjoint(VALUE_FIELDS):
+        raise ValueError(
+            f"the row has only {len(row)} of {reference}'s {width} cells; separate the key and the value with "
+            f"{layout.delimiter!r}"
+        )
+    if len(row) > width:
+        warnings.add(position, f"the {layout.delimiter!r} at the end of the row is ignored; quote the cell to keep it")
+    if "" in layout.names:
+        for number, (name, field, cell) in enumerate(zip(layout.names, layout.fields, row, strict=False), 1):
+            if cell.strip() and not (name or field):
+                warnings.add(position, f"the cell in column {number} is ignored")
+    _check_for_header(row, layout, position, warnings)
+    _check_key(fields["key"], position, warnings)
+    for name in ("ttl", "expires_in"):
+        if _AMBIGUOUS_NUMBER.fullmatch(number_text := fields.get(name, "").strip()):
+            raise ValueError(f'"{name}" is {number_text}, which is ambiguous; write it as in 1500, 1.5 or 1500ms')
+    return record_from_fields(position, fields)
+
+
+def _check_for_header(row: list[str], layout: Layout, position: Position, warnings: Warnings) -> None:
+    """Raise ValueError for a repeated header. In a file without one, warn of a first row that may be misread."""
+    if layout.header:
+        column = layout.fields.index("key")
+        if column_name(row[column]) == layout.names[column] and [*map(column_name, row)] == layout.names:
+            raise ValueError("the row repeats the header; remove it, or use JSON Lines if it is a key and a value")
+    elif position.line == layout.line + 1:
+        if {"key", "value"} <= {*map(column_name, row)} or not any(row[1:]):
+            warnings.add(position, "the row may be a header or a title, but --no-header makes it a key")
+        if all(cell.startswith(" ") for cell in row[1:]):
+            warnings.add(position, "a space follows the delimiter, and such spaces are kept in all rows")
+
+
+def _check_key(key: str, position: Position, warnings: Warnings) -> None:
+    """Raise ValueError for an empty key, which --prefix would hide, and warn of a key that may be a mistake."""
+    if not key.strip():
+        raise ValueError("the key is empty; fill in the cell, or remove the row")
+    if key != key.strip().strip(BYTE_ORDER_MARK):
+        warnings.add(position, "the key starts or ends with a space, which is kept")
+    if key.startswith("#"):
+        warnings.add(position, "the row looks like a comment, but it is taken as a key")
+    if key[:1].isupper() and key.lower().rstrip(": ") in _TOTAL_LABELS:
+        warnings.add(position, "the row looks like a spreadsheet's total, but it is taken as a key")

@@ -1,0 +1,79 @@
+"""Reads `.properties` files by the rules of `java.util.Properties.load()`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from kvstore.api.text_values import BYTE_ORDER_MARK
+from kvstore.tools.transfer.formats.records import WINDOWS_PATH, InvalidInput, Position, Record, Records
+from kvstore.tools.transfer.formats.text_source import RECORD_CHARACTERS_MAX, TOO_LONG, TextSource
+
+_SPACES = " \t\f"
+_PROPERTY = re.compile(r"((?:[^\\=: \t\f]++|\\.)*+)([ \t\f]*[=:]?[ \t\f]*)(.*)", re.DOTALL)
+"""Matches every logical line. The groups are the key, the separator and the value."""
+_ESCAPE = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)", re.DOTALL)
+_CONTROL_CHARACTERS = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
+_BACKSLASH_FIX = r"write \\ for a backslash"
+
+
+def read_properties(source: TextSource) -> Records:
+    """Read each property as Java does, and warn where the author of the file probably expects another value."""
+    for position, line in _logical_lines(source):
+        key, separator, value = _PROPERTY.findall(line)[0]
+        try:
+            if not key:
+                raise ValueError("the key is empty; put a name in front of the separator")
+            record = Record(position, _unescape(key), _unescape(value).encode())
+        except ValueError as error:
+            yield InvalidInput(position, error)
+            continue
+        if WINDOWS_PATH.match(value) or not all(map(_is_intended_escape, _ESCAPE.findall(line))):
+            source.warnings.add(position, f"a single backslash is an escape, and is removed; {_BACKSLASH_FIX}")
+        if not separator.strip():
+            source.warnings.add(position, "the line has no = or :, so its first word is the key")
+        if re.fullmatch(r"""(["']).*\1""", value):
+            source.warnings.add(position, "the quotes are part of the value; to remove them, pass --format env")
+        if re.search(r"(?<!\\)[ \t]$|[ \t]#", value):
+            source.warnings.add(position, "spaces at the end of the line and text after ' #' are part of the value")
+        yield record
+
+
+def _logical_lines(source: TextSource) -> Iterator[tuple[Position, str]]:
+    """Skip comments and blank lines, and join each line that ends in an unescaped backslash with the next line."""
+    parts: list[str] = []
+    start = length = 0
+    for number, line in enumerate(source.lines(), 1):
+        text = line.lstrip(BYTE_ORDER_MARK).rstrip("\r\n").lstrip(_SPACES)
+        if not length:
+            if text[:1] in ("", "#", "!"):
+                continue
+            start = number
+        continues = (len(text) - len(text.rstrip("\\"))) % 2
+        parts.append(text[:-1] if continues else text)
+        length += len(parts[-1])
+        if length > RECORD_CHARACTERS_MAX:
+            raise InvalidInput(Position(start), TOO_LONG)
+        if not continues:
+            yield Position(start), "".join(parts)
+            parts, length = [], 0
+    if length:
+        source.warnings.add(Position(start), f"the backslash at the end of the file is removed; {_BACKSLASH_FIX}")
+        yield Position(start), "".join(parts)
+
+
+def _is_intended_escape(escape: str) -> bool:
+    return len(escape) > 1 or escape in "tnrf\\=:#! \"'"
+
+
+def _unescape(text: str) -> str:
+    try:  # Java writes a character above U+FFFF as two escapes, which the round trip through UTF-16 joins.
+        return _ESCAPE.sub(_character_of, text).encode("utf-16", "surrogatepass").decode("utf-16")
+    except UnicodeError:
+        raise ValueError(r"a \u escape is a lone surrogate, which is not valid text; add its other half") from None
+
+
+def _character_of(escape: re.Match[str]) -> str:
+    if escape[1] == "u":
+        raise ValueError(rf"\u is not followed by four hexadecimal digits; {_BACKSLASH_FIX}")
+    return chr(int(escape[1][1:], 16)) if len(escape[1]) > 1 else _CONTROL_CHARACTERS.get(escape[1], escape[1])
