@@ -23,7 +23,7 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     from kvstore.api.platforms import IS_POSIX
     from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of, not_on_windows
     from kvstore.cli.common.global_options import CliOptions
-    from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT_HELP, OUTPUTS, credentials_options, file_flag, option
+    from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_flag, option
     from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams
     from kvstore.errors import KvstoreError
     from kvstore.tools.errors import ToolFailed, describe_error
@@ -31,41 +31,11 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
 ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")
 """The commands of the atomic operations. Importing their table (kvstore/api/operations.py) would slow every command."""
 COMMANDS = (
-    "serve",
-    "dev",
-    "demo",
-    "put",
-    "get",
-    "delete",
-    "list",
-    "exists",
-    "count",
-    *ATOMIC_COMMANDS,
-    "txn",
-    "history",
-    "rollback",
-    "policy",
-    "watch",
-    "lock",
-    "vote",
-    "elect",
-    "consul",
-    "import",
-    "export",
-    "backup",
-    "restore",
-    "copy",
-    "status",
-    "top",
-    "cluster",
-    "token",
-    "certs",
-    "health",
-    "replicas",
-    "trace",
-    "repair",
-    "check",
-    "verify",
+    *("serve", "dev", "demo"),
+    *("put", "get", "delete", "list", "exists", "count", *ATOMIC_COMMANDS, "txn"),
+    *("history", "rollback", "policy", "watch", "lock", "vote", "elect", "consul"),
+    *("import", "export", "backup", "restore", "copy"),
+    *("status", "top", "cluster", "token", "certs", "health", "replicas", "trace", "repair", "check", "verify"),
 )
 """The names of all commands, in the order in which `--help` lists them."""
 COMMANDS_WITH_FILE_SUPPORT = (
@@ -153,7 +123,7 @@ def _windows_stub(name: str) -> click.Command:
 )
 @file_flag
 @credentials_options
-@option("-o", "--output", type=click.Choice(OUTPUTS), help=OUTPUT_HELP)
+@option("-o", "--output", type=OUTPUT, help=OUTPUT_HELP)
 @click.version_option(package_name="kvstore")
 @click.pass_context
 def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:

@@ -11,19 +11,17 @@ from kvstore.cli.common.keys.options import atomic_update_options, ttl_if_new_op
 from kvstore.cli.common.keys.requests import run_atomic_update
 from kvstore.cli.common.keys.results import write_result_fields
 from kvstore.cli.common.keys.value_files import read_value
-from kvstore.cli.common.options import KEY, DashArgumentCommand, explicit_consistency_option, option
+from kvstore.cli.common.options import explicit_consistency_option, key_command, option
 from kvstore.cli.common.terminal.output import show_fields
 from kvstore.values import Append
 
 
-@click.command("append", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@key_command("append")
 @click.argument("value")
 @ttl_if_new_option
 @option("--content-type", help="Media type of the value if this command creates the key.")
 @explicit_consistency_option
 @atomic_update_options
-@click.pass_obj
 def append_command(options: CliOptions, /, *, value: str, **fields: Any) -> None:
     """Atomically append VALUE to the value of KEY.
 

@@ -16,7 +16,7 @@ import click
 from kvstore.api.addresses import HostPort, parse_address, parse_host
 from kvstore.api.platforms import IS_POSIX
 from kvstore.api.text_files import read_token, redact_path
-from kvstore.cli.common.connect import create_store
+from kvstore.cli.common.connect import create_client
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Decorated, ParsedType, connection_options, file_option, option
@@ -101,16 +101,14 @@ def consul_command(
     *,
     listen: HostPort,
     caller_token: str | None,
-    allowed_hosts: frozenset[str],
     tls_cert: str | None,
     tls_key: str | None,
-    state_prefix: str,
-    datacenter: str,
     node_name: str | None,
     session_ttl_min: float,
     clock_allowance: float | None,
     waiters_max: int,
     timeout: float,
+    **other_settings: Any,
 ) -> None:
     """Serve Consul's key-value, session and transaction API.
 
@@ -140,27 +138,24 @@ def consul_command(
         port=listen.port,
         tls=_tls_context(tls_cert, tls_key),
         caller_token=caller_token,
-        allowed_hosts=allowed_hosts,
-        datacenter=datacenter,
         node_name=node_name or socket.gethostname(),
-        state_prefix=state_prefix,
         session_ttl_min_s=session_ttl_min,
         clock_allowance_s=clock_allowance,
         waiters_max=_waiters_within_file_limit(waiters_max),
+        **other_settings,
     )
     logging.basicConfig(format="%(asctime)s kvstore: %(message)s")
     run(_serve(options, settings, timeout))
 
 
 async def _serve(options: CliOptions, settings: Settings, timeout_s: float) -> None:
-    from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - `--help` does not need these slow imports
-    from kvstore.tools.consul.http.server import Gateway  # noqa: PLC0415
+    from kvstore.tools.consul.http.server import Gateway  # noqa: PLC0415 - `--help` does not need this slow import
 
     def announce(port: int) -> None:
         url = f"{'https' if settings.tls else 'http'}://{HostPort(settings.host, port)}"
         note(f"kvstore: serving Consul's key-value API on {url}")
 
-    async with AsyncClient(create_store(options, routing=True, timeout_s=timeout_s), consistency="strong") as client:
+    async with create_client(options, "strong", routing=True, timeout_s=timeout_s) as client:
         try:
             with suppress(asyncio.CancelledError):  # A signal is the normal way to stop a server.
                 await Gateway(client, settings).serve(announce)

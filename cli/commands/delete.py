@@ -34,13 +34,7 @@ from kvstore.values import Delete
 @writing_options
 @click.pass_obj
 def delete_command(
-    options: CliOptions,
-    *,
-    key: str | None,
-    prefix: str | None,
-    everything: bool,
-    if_match: str | None,
-    fence: str | None,
+    options: CliOptions, key: str | None, prefix: str | None, everything: bool, if_match: str | None, fence: str | None
 ) -> None:
     """Delete KEY, or all keys with a prefix.
 
@@ -67,13 +61,11 @@ def _delete_prefix(options: CliOptions, prefix: str) -> None:
     from kvstore.backends import prefixes  # noqa: PLC0415 - deleting a single key starts faster without it
 
     change = f"the deletion of the keys with the prefix {escape_unprintable(prefix)!r}"
-    # With an idempotency key, a node cannot shorten the pages to fit a rate limit.
-    is_bulk = options.idempotency_key is not None
     with key_count_progress("deleted") as on_progress:
         deleted = run_request(
             options,
             lambda store, call_options: prefixes.delete(store, prefix, call_options, on_progress),
             change,
-            is_bulk=is_bulk,
+            is_bulk=options.idempotency_key is not None,  # A node then cannot shorten the pages to fit a rate limit.
         )
     show_fields({"prefix": prefix, "deleted": deleted}, options.output)

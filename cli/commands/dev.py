@@ -184,8 +184,6 @@ async def _run_cluster(
         click.echo(_startup_message(layout, ready_nodes, data_dir, time.monotonic() - started_s))
         await for_each_concurrently(cluster.names, supervise, layout.nodes)
         raise CommandFailed("All nodes have exited.")
-    except ClusterFailed as error:
-        raise CommandFailed(str(error)) from error
     except OSError as error:
         raise CommandFailed(f"Cannot write {cluster_file}: {error.strerror}. The nodes were stopped.") from error
     except asyncio.CancelledError:

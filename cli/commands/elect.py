@@ -7,13 +7,7 @@ from typing import Any
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.locks.options import (
-    TokenCommand,
-    holder_parameters,
-    lease_options,
-    lock_store_options,
-    name_argument,
-)
+from kvstore.cli.common.locks.options import TokenCommand, holder_parameters, lease_options, name_argument
 from kvstore.cli.common.locks.requests import (
     LEADERSHIP,
     acquire_lease,
@@ -21,7 +15,7 @@ from kvstore.cli.common.locks.requests import (
     format_seconds,
     renew_or_release,
 )
-from kvstore.cli.common.options import DashArgumentCommand, common_options, option
+from kvstore.cli.common.options import DashArgumentCommand, common_options, option, timed_store_options
 from kvstore.cli.common.terminal.output import show_fields
 
 
@@ -44,7 +38,7 @@ def elect_command() -> None:
 @option(
     "--candidate", help="Name under which others see this candidate. [default: user@host:pid of the parent process]"
 )
-@lock_store_options
+@timed_store_options
 @click.pass_obj
 def campaign_command(options: CliOptions, /, *, name: str, candidate: str | None, **lease_settings: Any) -> None:
     """Try to become the leader of the election NAME.
@@ -82,7 +76,7 @@ def resign_command(options: CliOptions, *, name: str, token: str) -> None:
 
 @elect_command.command("leader", cls=DashArgumentCommand)
 @name_argument
-@lock_store_options
+@timed_store_options
 @click.pass_obj
 def leader_command(options: CliOptions, *, name: str) -> None:
     """Show the current leader of the election NAME.

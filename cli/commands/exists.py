@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import click
-
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.requests import run_request
-from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, request_options
+from kvstore.cli.common.options import file_option, key_command, request_options
 from kvstore.cli.common.terminal.output import show_fields
 
 
-@click.command("exists", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@key_command("exists")
 @file_option
 @request_options
-@click.pass_obj
 def exists_command(options: CliOptions, *, key: str) -> ExitCode:
     """Check whether KEY exists, without fetching its value.
 

@@ -18,14 +18,13 @@ from kvstore.cli.common.keys.options import ignore_file_variable, read_can_carry
 from kvstore.cli.common.keys.requests import key_not_found, run_request, to_call_options
 from kvstore.cli.common.keys.results import entry_fields, show_receipt
 from kvstore.cli.common.keys.value_files import refuse_to_overwrite_store, write_file
-from kvstore.cli.common.options import KEY, DashArgumentCommand, option, reading_options
+from kvstore.cli.common.options import key_command, option, reading_options
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields, write_bytes
 from kvstore.errors import KvstoreError
 from kvstore.values import Get, Value
 
 
-@click.command("get", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@key_command("get")
 @value_file_option("Save the value to this file, which is replaced atomically. - means stdout.")
 @option(
     "--fence",
@@ -36,15 +35,8 @@ from kvstore.values import Get, Value
 @option("--at-least", metavar="VERSION", help="Never return a value older than this version, at any consistency level.")
 @option("--newer-than", metavar="VERSION", help="Exit with code 4 unless the value is newer than this version.")
 @reading_options
-@click.pass_context
 def get_command(
-    context: click.Context,
-    *,
-    key: str,
-    file: str | None,
-    fence: str | None,
-    at_least: str | None,
-    newer_than: str | None,
+    options: CliOptions, /, key: str, file: str | None, fence: str | None, at_least: str | None, newer_than: str | None
 ) -> None:
     """Print the value of KEY.
 
@@ -52,14 +44,11 @@ def get_command(
     Exits with code 3 if the key does not exist.
     """
     path = None if file in {None, "-", "/dev/stdout"} else Path(str(file))
-    options: CliOptions = context.obj
     ignore_file_variable(options)
     if path is not None:
         refuse_to_overwrite_store(path)
-    is_fence_inherited = context.get_parameter_source("fence") is ParameterSource.ENVIRONMENT
-    if is_fence_inherited and not read_can_carry_fence(
-        options.consistency, {} if options.chosen_file() else os.environ
-    ):
+    is_inherited = click.get_current_context().get_parameter_source("fence") is ParameterSource.ENVIRONMENT
+    if is_inherited and not read_can_carry_fence(options.consistency, {} if options.chosen_file() else os.environ):
         fence = None
     known_version = _unquote_version(newer_than)
     get = Get(key, resolve_fence(options, fence))
@@ -67,8 +56,7 @@ def get_command(
     if options.targets_cluster:
         found, extra_fields = _read_from_cluster(options, get, call_options)
     else:
-        found = _read_from_store(options, get, call_options)
-        extra_fields = {}
+        found, extra_fields = _read_from_store(options, get, call_options), {}
     if found is None:
         raise CommandFailed(
             f"Not modified: the value of {escape_unprintable(key)!r} is no newer than version {known_version}",

@@ -11,17 +11,15 @@ from kvstore.cli.common.keys.options import atomic_update_options, value_options
 from kvstore.cli.common.keys.requests import run_atomic_update
 from kvstore.cli.common.keys.results import entry_fields
 from kvstore.cli.common.keys.value_files import read_value
-from kvstore.cli.common.options import KEY, DashArgumentCommand
+from kvstore.cli.common.options import key_command
 from kvstore.cli.common.terminal.output import show_fields, write_bytes
 from kvstore.values import GetSet
 
 
-@click.command("getset", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@key_command("getset")
 @click.argument("value")
 @value_options
 @atomic_update_options
-@click.pass_obj
 def getset_command(options: CliOptions, /, *, key: str, value: str, **fields: Any) -> None:
     """Atomically set KEY to VALUE and print the old value.
 

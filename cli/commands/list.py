@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import click
 
@@ -33,35 +34,18 @@ from kvstore.values import Entry
 @reading_options
 @click.pass_obj
 def list_command(
-    options: CliOptions,
-    *,
-    prefix: str,
-    limit: int | None,
-    after: str | None,
-    start: str | None,
-    end: str | None,
-    reverse: bool,
-    delimiter: str | None,
-    values: bool,
-    snapshot: bool,
+    options: CliOptions, /, prefix: str, limit: int | None, after: str | None, values: bool, snapshot: bool, **view: Any
 ) -> None:
     """List the keys that start with PREFIX, in byte order.
 
     Without --snapshot, the keys are read page by page, so the listing may show only a part of a transaction.
     """
     ignore_file_variable(options)
-    columns = [
-        "key",
-        *(["is_prefix"] if delimiter else []),
-        "version",
-        "size",
-        "content_type",
-        "expires_in",
-        *(["value"] if values else []),
-    ]
+    columns = ["key", *(["is_prefix"] if view["delimiter"] else []), "version", "size", "content_type", "expires_in"]
+    columns += ["value"] if values else []
 
     async def print_pages(store: Store, call_options: CallOptions) -> None:
-        listing = to_list_options(start, end, reverse, delimiter)
+        listing = to_list_options(**view)
         remaining = limit or sys.maxsize
         position = after
         is_empty = True
@@ -81,7 +65,7 @@ def list_command(
 
     async def print_snapshot(store: Store, call_options: CallOptions) -> None:
         snapshots.require_strong(options.consistency)
-        listing = to_list_options(start, end, reverse, delimiter)
+        listing = to_list_options(**view)
         listed = snapshots.MemorySink()
         await snapshots.scan(store, prefix, after, limit, call_options, listed, with_values=values, listing=listing)
         with RowStream("keys", columns, options.output) as rows:

@@ -9,9 +9,9 @@ import click
 from kvstore.api.durations import parse_duration, shortest_duration_text
 from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.text_values import size
+from kvstore.cli.common.connect import with_client
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.client import with_client
-from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timeout_option
+from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timed_store_options
 from kvstore.cli.common.terminal.output import show_fields, show_rows
 from kvstore.values import Policy
 
@@ -38,8 +38,7 @@ def policy_command() -> None:
     type=ParsedType("size", size(1, VALUE_BYTES_CEILING)),
     help="Reject larger values, such as 64KiB.",
 )
-@timeout_option
-@store_options
+@timed_store_options
 @click.pass_obj
 def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
     """Set the policy of the keys that start with PREFIX.
@@ -56,8 +55,7 @@ def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
 
 
 @policy_command.command("list")
-@timeout_option
-@store_options
+@timed_store_options
 @click.pass_obj
 def list_command(options: CliOptions) -> None:
     """List the policies of the prefixes that you administer."""
@@ -67,8 +65,7 @@ def list_command(options: CliOptions) -> None:
 
 @policy_command.command("remove", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY)
-@timeout_option
-@store_options
+@timed_store_options
 @click.pass_obj
 def remove_command(options: CliOptions, prefix: str) -> None:
     """Remove the policy of PREFIX.

@@ -18,12 +18,11 @@ from kvstore.cli.common.keys.options import (
 )
 from kvstore.cli.common.keys.requests import write_and_show
 from kvstore.cli.common.keys.value_files import read_value
-from kvstore.cli.common.options import KEY, DashArgumentCommand, option, writing_options
+from kvstore.cli.common.options import key_command, option, writing_options
 from kvstore.values import Put
 
 
-@click.command("put", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@key_command("put")
 @click.argument("value", required=False)
 @value_file_option("Read the value from this file, or from stdin for -.")
 @if_match_option
@@ -31,7 +30,6 @@ from kvstore.values import Put
 @fence_option
 @value_options
 @writing_options
-@click.pass_obj
 def put_command(
     options: CliOptions, /, *, key: str, value: str | None, file: str | None, fence: str | None, **put_fields: Any
 ) -> None:

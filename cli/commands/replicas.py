@@ -5,19 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import click
-
 from kvstore.api.paths import PLACEMENT
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options
+from kvstore.cli.common.options import common_options, key_command
 from kvstore.cli.common.terminal.output import show_rows
 
 
-@click.command("replicas", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@key_command("replicas")
 @common_options
-@click.pass_obj
 def replicas_command(options: CliOptions, *, key: str) -> None:
     """Show which nodes store KEY.
 

@@ -120,13 +120,11 @@ def _machine_warnings(overview: ClusterOverview) -> list[str]:
     if not (placement := overview.raw.get("placement")):  # The cluster still has the placement of its founding.
         zones = {member["name"]: member.get("zone", "") for member in members}
         node_ids = {member.name: member.node_id for member in overview.members}
-        sets = (
-            replica_set(number, zones, overview.replica_count) for number in range(overview.raw.get("partitions", 0))
-        )
+        partitions = range(overview.raw.get("partitions", 0))
+        sets = (replica_set(number, zones, overview.replica_count) for number in partitions)
         placement = [[node_ids[name] for name in names] for names in sets]
-    return shared_machine_warnings(
-        {member["slot"]: member["peer"] for member in members if "peer" in member}, placement
-    )
+    peers = {member["slot"]: member["peer"] for member in members if "peer" in member}
+    return shared_machine_warnings(peers, placement)
 
 
 def purge_warnings(statuses: Sequence[NodeStatus]) -> list[str]:

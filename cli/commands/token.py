@@ -242,9 +242,8 @@ def _send_change(options: CliOptions, description: str, method: str, path: str, 
 
     async def work(nodes: Nodes) -> dict[str, Any]:
         headers = {"Content-Type": "application/json"} if body else {}
-        response = await track_change(
-            description, nodes.send(Request(method, path, {}, headers, body, is_timed=False), TIMEOUT_S)
-        )
+        request = Request(method, path, {}, headers, body, is_timed=False)
+        response = await track_change(description, nodes.send(request, TIMEOUT_S))
         return decode_response(response, lambda received: dict(received.json()), is_read=False)
 
     return with_nodes(options, work)

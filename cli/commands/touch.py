@@ -9,19 +9,17 @@ import click
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import atomic_update_options, parse_ttl
 from kvstore.cli.common.keys.requests import key_not_found, run_atomic_update
-from kvstore.cli.common.options import KEY, DashArgumentCommand, option
+from kvstore.cli.common.options import key_command, option
 from kvstore.cli.common.terminal.output import show_fields
 from kvstore.errors import NotFound
 from kvstore.values import Touch
 
 
-@click.command("touch", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@key_command("touch")
 @option(
     "--ttl", metavar="DURATION", required=True, help="New time to live from now, such as 30s, 5m or 7d, or `never`."
 )
 @atomic_update_options
-@click.pass_obj
 def touch_command(options: CliOptions, /, *, key: str, ttl: str, **fields: Any) -> None:
     """Set a new time to live for KEY.
 

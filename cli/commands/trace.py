@@ -16,11 +16,11 @@ from kvstore.api.paths import WHOAMI
 from kvstore.backends.arguments import normalize_operation
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cli.common.connect import with_nodes
-from kvstore.cli.common.errors import CommandFailed, ExitCode
+from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.requests import to_call_options
 from kvstore.cli.common.keys.value_files import read_value
-from kvstore.cli.common.options import KEY, DashArgumentCommand, tracing_options
+from kvstore.cli.common.options import key_command, tracing_options
 from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields, wants_json
 from kvstore.cluster.protocol.messages.traces import FETCH_SPANS_TIMEOUT_S, TraceSpan
@@ -35,8 +35,7 @@ TIMELINE_COLUMNS_MAX = 60
 """The maximum width of the timeline in columns. A wider one would be hard to read."""
 
 
-@click.command("trace", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
+@key_command("trace")
 # This option has no environment variable, so that the environment can never turn a read into a write.
 @click.option(
     "--write",
@@ -44,7 +43,6 @@ TIMELINE_COLUMNS_MAX = 60
     help="Trace a real write of VALUE, which replaces the key's value. - is stdin, and @FILE is a file.",
 )
 @tracing_options
-@click.pass_obj
 def trace_command(options: CliOptions, /, *, key: str, write: str | None) -> None:
     """Read KEY and show where the request spent its time.
 
@@ -57,9 +55,8 @@ def trace_command(options: CliOptions, /, *, key: str, write: str | None) -> Non
 
     call_options = to_call_options(options)
     timeout_s = options.timeout or TIMEOUT_S
-    untraced = request_of(
-        normalize_operation(Get(key) if write is None else Put(key, read_value(write, None))), call_options
-    )
+    operation = Get(key) if write is None else Put(key, read_value(write, None))
+    untraced = request_of(normalize_operation(operation), call_options)
     query = {**untraced.query, "timeout": duration_text(timeout_s)}
     headers = {**untraced.headers, HEADER: "true"}
 
@@ -68,12 +65,10 @@ def trace_command(options: CliOptions, /, *, key: str, write: str | None) -> Non
         endpoint = (await send_skipping_older_nodes(nodes, probe, max(timeout_s, TIMEOUT_S))).endpoint
         request = replace(untraced, query=query, headers=headers, only=endpoint, is_timed=False)
         pending = nodes.send(request, timeout_s + FETCH_SPANS_TIMEOUT_S + 1)
-        response = await (
-            pending if write is None else track_change(f"the write of {escape_unprintable(key)!r}", pending)
-        )
+        response = await track_change("" if write is None else f"the write of {escape_unprintable(key)!r}", pending)
         if HEADER not in response.headers:
             message = f"The request succeeded, but {endpoint} does not support tracing; upgrade it or use another node"
-            raise CommandFailed(message, ExitCode.UNEXPECTED)
+            raise CommandFailed(message)
         return response.json()["trace"]
 
     try:
@@ -96,10 +91,8 @@ def _show_trace(key: str, trace_json: object, output: str | None) -> None:
         return
     root = trace.span
     status = f"{trace.status} {HTTPStatus(trace.status).phrase}"
-    print(
-        f"{root.what} "
-        f"{escape_unprintable(key)}, {trace.consistency}, through {root.node}: {status} in {trace.took_ms:.2f} ms\n"
-    )
+    request = f"{root.what} {escape_unprintable(key)}, {trace.consistency}, through {root.node}"
+    print(f"{request}: {status} in {trace.took_ms:.2f} ms\n")
     print(*_waterfall(root), "", "Where the time went", sep="\n")
     for share in trace.spent:
         print(f"{share.ms:9.2f} ms {share.ms / trace.took_ms:4.0%}  {describe_time_share(share)}")
@@ -114,10 +107,8 @@ def _waterfall(root: TraceSpan) -> Iterator[str]:
     rows = [(f"{'  ' * depth}{span.node} {span.what}", span) for depth, span in walk(root)]
     background = {id(inner) for _, span in rows if not span.awaited for _, inner in walk(span)}
     label_width = max(len(label) for label, _ in rows)
-    columns = min(
-        TIMELINE_COLUMNS_MAX,
-        max(TIMELINE_COLUMNS_MIN, shutil.get_terminal_size().columns - label_width - len(" 12345.67 ms ||")),
-    )
+    available = shutil.get_terminal_size().columns - label_width - len(" 12345.67 ms ||")
+    columns = min(TIMELINE_COLUMNS_MAX, max(TIMELINE_COLUMNS_MIN, available))
     for label, span in rows:
         first = min(columns - 1, int(columns * span.start_ms / root.end_ms))
         last = min(columns, max(first + 1, round(columns * span.end_ms / root.end_ms)))

@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import KEY, DashArgumentCommand, option, store_options, timeout_option
+from kvstore.cli.common.options import KEY, DashArgumentCommand, option, timed_store_options
 from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 
@@ -28,8 +28,7 @@ if TYPE_CHECKING:
     metavar="JSON",
     help="JSON value to propose with CANDIDATE. Every participant gets the winner's value. [default: null]",
 )
-@timeout_option
-@store_options
+@timed_store_options
 @click.pass_obj
 def vote_command(options: CliOptions, *, name: str, candidate: str | None, value: str | None) -> None:
     """Propose CANDIDATE in the vote NAME and print the winner.
@@ -47,9 +46,8 @@ def vote_command(options: CliOptions, *, name: str, candidate: str | None, value
         if candidate is None:
             return await store.decision(name, timeout_s=options.timeout)
         request = store.propose(name, candidate, proposal, timeout_s=options.timeout)
-        return await track_change(
-            f"proposing {escape_unprintable(candidate)!r} in the vote {escape_unprintable(name)!r}", request
-        )
+        change = f"proposing {escape_unprintable(candidate)!r} in the vote {escape_unprintable(name)!r}"
+        return await track_change(change, request)
 
     decision = with_store(options, send, read_only=candidate is None)
     if decision is None:

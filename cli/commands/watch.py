@@ -10,19 +10,19 @@ import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
 import click
 
 from kvstore.api.paths import value_fields
 from kvstore.backends.events import Event
-from kvstore.cli.common.connect import create_store
+from kvstore.cli.common.connect import create_client
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, DashArgumentCommand, option, store_options
 from kvstore.cli.common.processes.child_process import CannotStart, CommandProcess, reap_orphans
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import escape_unprintable, note, wants_json
-from kvstore.client.async_client import AsyncClient
 
 GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL for a command that is still running when the watch ends."""
@@ -40,17 +40,7 @@ GRACE_S = 5.0
 @store_options
 @click.pass_obj
 def watch_command(
-    options: CliOptions,
-    /,
-    *,
-    prefix: str,
-    command: tuple[str, ...],
-    exact: bool,
-    values: bool,
-    initial: bool,
-    snapshot: bool,
-    after: str | None,
-    max_outage: float | None,
+    options: CliOptions, /, *, prefix: str, command: tuple[str, ...], exact: bool, values: bool, **watch_options: Any
 ) -> None:
     """Print changes to the keys with PREFIX, or run a command.
 
@@ -75,16 +65,9 @@ def watch_command(
         note(f"kvstore: using {prefix!r} as the prefix; to run it as a command for all keys, use: watch '' -- COMMAND")
 
     async def follow() -> None:
-        async with AsyncClient(create_store(options)) as client:
-            watch = await client.watch(
-                "" if exact else prefix,
-                key=prefix if exact else None,
-                values=values or bool(command),
-                initial=initial,
-                snapshot=snapshot,
-                after=after,
-                max_outage=max_outage,
-            )
+        async with create_client(options) as client:
+            key, key_prefix = (prefix, "") if exact else (None, prefix)
+            watch = await client.watch(key_prefix, key=key, values=values or bool(command), **watch_options)
             note(f"kvstore: watching {prefix!r}")
             async for event in watch:
                 if command:

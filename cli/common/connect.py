@@ -12,7 +12,7 @@ import click
 
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.signals import run
+from kvstore.cli.common.signals import run, track_change
 from kvstore.errors import NoNodeReachable, ReadTimedOut
 
 if TYPE_CHECKING:  # Importing the client takes 0.2 s, and `serve` and `--help` do not need it.
@@ -56,21 +56,11 @@ def no_response_as_unreachable() -> Iterator[None]:
 
 
 def with_store(
-    options: CliOptions,
-    work: Callable[[Store], Awaitable[Result]],
-    *,
-    retry: bool = True,
-    read_only: bool = False,
-    is_bulk: bool = False,
+    options: CliOptions, work: Callable[[Store], Awaitable[Result]], *, read_only: bool = False, **store_options: bool
 ) -> Result:
     """Open the selected cluster, engine or file as a Store, run `work` on a new event loop, and return its result.
 
-    Args:
-        options: The options that select the store.
-        work: The function to run with the open store.
-        retry: Whether to keep retrying failed nodes until the timeout. Otherwise each node is tried once.
-        read_only: Whether the command only reads. In that case a missing store file is not created.
-        is_bulk: Whether to wait for a rate limit beyond the timeout, for as long as the work makes progress.
+    With `read_only`, a missing store file is not created. `store_options` are those of `create_store()`.
     """
 
     async def session(store: Store) -> Result:
@@ -80,8 +70,19 @@ def with_store(
         finally:
             await store.close()
 
-    with without_creating_file(options) if read_only else nullcontext(options) as effective_options:
-        return run(session(create_store(effective_options, retry=retry, is_bulk=is_bulk)))
+    with without_creating_file(options) if read_only else nullcontext(options) as selected:
+        return run(session(create_store(selected, **store_options)))
+
+
+def with_client(options: CliOptions, work: Callable[[AsyncClient], Awaitable[Result]], change: str = "") -> Result:
+    """Run `work` with a client, for the methods that a Store lacks. `change` is as for `track_change()`."""
+
+    async def session(selected: CliOptions) -> Result:
+        async with create_client(selected, retry=False) as client:
+            return await track_change(change, work(client))
+
+    with no_response_as_unreachable(), nullcontext(options) if change else without_creating_file(options) as selected:
+        return run(session(selected))
 
 
 @contextmanager

@@ -127,11 +127,9 @@ class CliOptions:
                 return parse_file_address(self.address) if self.kind == "file" else None
         if self.address_source is not self.file_source:
             return self.file
-        file_setting, address_setting = (
-            ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_source is _ENVIRONMENT else _BOTH_FLAGS
-        )
+        file_setting = "KVSTORE_FILE" if self.file_source is _ENVIRONMENT else "--file"
         raise click.UsageError(
-            f"Conflicting options: {file_setting} selects a local file and {address_setting} selects nodes; "
+            f"Conflicting options: {file_setting} selects a local file and {self._address_origin} selects nodes; "
             "give only one of them"
         )
 
@@ -142,7 +140,6 @@ SOURCE_PRECEDENCE = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSourc
 """
 TOKEN_EXPOSURE = "because the token would be visible in the process list and the shell history"
 """The part of an error message that explains why an access token is not accepted on the command line."""
-_BOTH_FLAGS = ("--file", "--endpoints")
 _ALTERNATIVES = {
     "status": "Use `kvstore health` to check that the store responds",
     "top": "Use `kvstore health` to check that the store responds",

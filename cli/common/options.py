@@ -20,7 +20,7 @@ from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import SOURCE_PRECEDENCE, TOKEN_EXPOSURE, CliOptions
 from kvstore.cli.common.terminal.output import note
 
-OUTPUTS = ("table", "json")
+OUTPUT = click.Choice(("table", "json"))
 OUTPUT_HELP = "Output format. [default: table in a terminal, otherwise json]"
 ENDPOINTS_HELP = "Comma-separated addresses of nodes, or etcd://HOST,HOST for etcd, or file:PATH for an embedded store."
 CONSISTENCY = click.Choice(("strong", "weak", "eventual"))
@@ -141,8 +141,7 @@ def output_option(help_text: str) -> Callable[[Decorated], Decorated]:
 
     This option overrides both KVSTORE_OUTPUT and an `-o` option before the command name.
     """
-    kind = click.Choice(OUTPUTS)
-    return click.option("-o", "--output", type=kind, expose_value=False, callback=_store_in_options, help=help_text)
+    return click.option("-o", "--output", type=OUTPUT, expose_value=False, callback=_store_in_options, help=help_text)
 
 
 class NewPath(click.Path):
@@ -235,6 +234,12 @@ def combine_options(options: Sequence[Callable[[Decorated], Decorated]]) -> Call
     return apply
 
 
+def key_command(name: str) -> Callable[[Callable[..., Any]], click.Command]:
+    """Declare a command whose first argument is KEY. Its function receives the CliOptions before its parameters."""
+    key_argument = click.argument("key", type=KEY)
+    return lambda function: click.command(name, cls=DashArgumentCommand)(key_argument(click.pass_obj(function)))
+
+
 def _refuse_token(_: click.Context, __: click.Parameter, value: str | None) -> None:
     if value is not None:
         raise click.UsageError(f"There is no --token option, {TOKEN_EXPOSURE}; {TOKEN_ADVICE}")
@@ -258,6 +263,11 @@ credentials_options = combine_options(
         _credential_option("--key", "Private key of the client certificate."),
         click.option("--token", "own_token", hidden=True, is_eager=True, expose_value=False, callback=_refuse_token),
     ]
+)
+encryption_key_option = option(
+    "--encryption-key-file",
+    metavar="FILE",
+    help="File that contains the key for encrypted backups. Create one with `kvstore backup create-key FILE`.",
 )
 connection_options = combine_options([_endpoints_option, credentials_options])
 """The options that select the endpoints and the credentials."""
@@ -299,8 +309,10 @@ reading_options = combine_options([_receipt_option, request_options])
 writing_options = combine_options(
     [_idempotency_option, _receipt_option, _consistency_option, _w_option, timeout_option, common_options]
 )
+timed_store_options = combine_options([timeout_option, store_options])
+"""The options that select the store and the request timeout."""
 tracing_options = combine_options([_consistency_option, _r_option, _w_option, timeout_option, common_options])
-atomic_options = combine_options([_idempotency_option, _w_option, timeout_option, store_options])
+atomic_options = combine_options([_idempotency_option, _w_option, timed_store_options])
 """The options of atomic operations. KVSTORE_CONSISTENCY must never weaken them."""
 explicit_consistency_option = click.option(
     "--consistency",

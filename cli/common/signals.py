@@ -142,8 +142,10 @@ async def track_change(description: str, work: Awaitable[Result]) -> Result:
     """Await a write request, and report its outcome as unknown if a signal interrupts the command in the meantime.
 
     `description` names the write, such as "creating the token". It is inserted into the messages "the outcome of ... is
-    unknown" and "... is done".
+    unknown" and "... is done". It is empty for a read, which is not reported.
     """
+    if not description:
+        return await work
     _state.change_status = f"the outcome of {description} is unknown: it may take effect later; check before you retry"
     try:
         result = await work

@@ -12,9 +12,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from kvstore.tools.local.readiness import unready_reason
 from tests.support.forked import ForkedProcess
 from tests.support.ports import BLOCK, PortBlock
+from tests.support.readiness import unready_reason
 
 READY_TIMEOUT_S = 60.0
 """The timeout is long because other tests share the machine, and no test may fail because the machine is slow."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.cli.common.backups.files import backup_errors_as_failures, check_progress, summarize_backup
+from kvstore.cli.common.backups.files import backup_errors_as_failures, check_backups, summarize_backup
 from kvstore.cli.common.terminal.output import show_fields
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.tools.backup.chain import load_chain
@@ -19,14 +19,12 @@ def check_backup(path: Path, key: EncryptionKey | None, output: str | None) -> N
     """
     with backup_errors_as_failures(), ProgressDisplay() as progress:
         backup = load_chain([path], key)[-1] if path.is_dir() else Backup(path, key)
-        backup.check(check_progress(progress, backup.path))
+        check_backups([backup], progress)
         try:
             bases = load_chain([backup.path], key)[:-1]
         except BackupError as missing:
             bases = []
             progress.print_line(f"kvstore: this incremental backup cannot be restored by itself: {missing}")
-        for base in bases:
-            base.check(check_progress(progress, base.path))
-    show_fields(
-        {**summarize_backup(backup), "sound": True, "restorable": bool(bases) or not backup.header.base}, output
-    )
+        check_backups(bases, progress)
+    is_restorable = bool(bases) or not backup.header.base
+    show_fields({**summarize_backup(backup), "sound": True, "restorable": is_restorable}, output)

@@ -8,9 +8,8 @@ from pathlib import Path
 import click
 
 from kvstore.api.durations import parse_duration
-from kvstore.cli.common.backups.encryption_keys import encryption_key_option, load_encryption_key
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import NewPath, ParsedType, common_options, option
+from kvstore.cli.common.options import NewPath, ParsedType, common_options, encryption_key_option, option
 from kvstore.cli.common.terminal.output import note
 
 DEFAULT_KEEP = 7
@@ -62,6 +61,7 @@ def backup_command(
     `backup check` needs no cluster, and exits with code 9 if the file is corrupt.
     """
     from kvstore.cli.commands.backup import check, create_key, save  # noqa: PLC0415 - `--help` starts faster
+    from kvstore.cli.common.backups.encryption_keys import load_encryption_key  # noqa: PLC0415
 
     if words == ("create-key",):
         note("kvstore: using 'create-key' as the name of a backup; to create a key, use: backup create-key FILE")

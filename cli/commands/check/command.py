@@ -79,10 +79,8 @@ def _explain_wrong_path(path: Path) -> str | None:
             "when the value is read."
         )
     if not path.is_dir():
-        if path.name in STATE_FILE_NAMES:
-            suggestion = _command_line("check", path.parent)
-        else:
-            suggestion = _command_line("backup check", path)
+        is_state_file = path.name in STATE_FILE_NAMES
+        suggestion = _command_line("check", path.parent) if is_state_file else _command_line("backup check", path)
         return f"{path} is a file, not a node's data directory. Did you mean: {suggestion}"
     if is_data_directory(path):
         return None

@@ -31,34 +31,32 @@ T = TypeVar("T")
 class ClusterActions:
     """Runs the `kvstore cluster` subcommands.
 
-    Each public method sends its requests, prints the result and returns the exit code. Each can raise KvstoreError or
-    CommandFailed.
+    Each public method sends its requests and prints the result. Each can raise KvstoreError or CommandFailed.
     """
 
     def __init__(self, nodes: Nodes, output: str | None) -> None:
         self._client = MembershipClient(nodes)
         self._output = output
 
-    async def stage(self, step: str, **fields: object) -> ExitCode:
+    async def stage(self, step: str, **fields: object) -> None:
         """Add one action, such as "join" or "leave", to the membership change that is being prepared."""
         staging = _retry_until_known(lambda: self._client.post(f"{CLUSTER}/{step}", ChangePlan, **fields))
         show_staged(await signals.track_change("staging the step", staging), self._output)
-        return ExitCode.DONE
 
-    async def plan(self) -> ExitCode:
+    async def plan(self) -> None:
         """Show what the prepared membership change would do, or the progress of a membership change that is running."""
         current = await self._fetch_plan_or_progress()
         if isinstance(current, ChangePlan):
             show_plan(current, self._output)
         else:
             show_progress(current, self._output)
-        return ExitCode.DONE
 
-    async def commit(self, plan_id: str | None) -> ExitCode:
+    async def commit(self, plan_id: str | None) -> None:
         """Start the prepared membership change, unless one is already running, and wait until it ends."""
         current = await self._fetch_plan_or_progress()
         if isinstance(current, ChangeProgress):
-            return await self._resume_waiting(current)
+            await self._resume_waiting(current)
+            return
         try:
             await self._commit(current, plan_id)
         except ConditionFailed:
@@ -73,22 +71,21 @@ class ClusterActions:
             note("The set of reachable members has just changed, so the plan was recomputed.")
             await self._commit(latest, None)
         note(f"Committed: {', '.join(current.steps)}")
-        return await self._wait_and_report(current.epoch + 1)
+        await self._wait_and_report(current.epoch + 1)
 
-    async def progress(self, *, wait: bool) -> ExitCode:
+    async def progress(self, *, wait: bool) -> None:
         """Show the running membership change, or the last one if none is running. With `wait`, wait for its end."""
         progress = await self._fetch_progress()
         if wait and is_in_progress(progress):
-            return await self._resume_waiting(progress)
-        show_progress(progress, self._output)
-        return ExitCode.DONE
+            await self._resume_waiting(progress)
+        else:
+            show_progress(progress, self._output)
 
-    async def abort(self) -> ExitCode:
+    async def abort(self) -> None:
         """Discard a prepared membership change, or roll back a running one and wait for the rollback to end."""
         before = await self._fetch_progress()
-        after = await signals.track_change(
-            "the abort", _retry_until_known(lambda: self._client.post(ABORT, ChangeProgress))
-        )
+        abort = _retry_until_known(lambda: self._client.post(ABORT, ChangeProgress))
+        after = await signals.track_change("the abort", abort)
         was_in_progress = is_in_progress(before) or is_in_progress(after)
         if is_in_progress(after):
             after = await wait_for_change(self._client, after.change)
@@ -101,9 +98,8 @@ class ClusterActions:
                 "To undo it, stage and commit the opposite steps.",
                 ExitCode.CONDITION_FAILED,
             )
-        return ExitCode.DONE
 
-    async def recover(self, *, accept_data_loss: bool, loss_id: str | None) -> ExitCode:
+    async def recover(self, *, accept_data_loss: bool, loss_id: str | None) -> None:
         """Show which data would be lost by recovering a cluster that has permanently lost its majority.
 
         If the user has accepted that loss, start the recovery and wait for it to end.
@@ -120,7 +116,6 @@ class ClusterActions:
         recovery = self._client.post(RECOVER, DataLoss, accept_data_loss=True, loss_id=loss_id or loss.id)
         show_loss(await signals.track_change("the recovery", recovery), self._output)
         await wait_for_change(self._client, (await self._fetch_progress()).change)
-        return ExitCode.DONE
 
     async def _fetch_progress(self) -> ChangeProgress:
         return await self._client.get(PROGRESS, ChangeProgress)
@@ -158,12 +153,12 @@ class ClusterActions:
                     return
             raise
 
-    async def _resume_waiting(self, progress: ChangeProgress) -> ExitCode:
+    async def _resume_waiting(self, progress: ChangeProgress) -> None:
         """Wait for a membership change that was started before this command ran."""
         note(f"In progress: {', '.join(progress.steps)}")
-        return await self._wait_and_report(progress.change)
+        await self._wait_and_report(progress.change)
 
-    async def _wait_and_report(self, change_number: int) -> ExitCode:
+    async def _wait_and_report(self, change_number: int) -> None:
         """Wait until a membership change ends, and print its result. Raises CommandFailed if it was aborted."""
         result = await wait_for_change(self._client, change_number)
         show_progress(result, self._output)
@@ -172,7 +167,6 @@ class ClusterActions:
                 "The membership change was aborted. The cluster has the same members as before, and no data was lost.",
                 ExitCode.CONDITION_FAILED,
             )
-        return ExitCode.DONE
 
 
 async def _retry_until_known(send: Callable[[], Awaitable[T]]) -> T:

@@ -9,7 +9,6 @@ import click
 
 from kvstore.api.addresses import parse_address, parse_name
 from kvstore.cli.common.connect import with_nodes
-from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DashArgumentCommand, ParsedType, common_options, option
 
@@ -51,16 +50,16 @@ class _OrderedGroup(click.Group):
         return list(self.commands)
 
 
-def _run(action: Callable[[ClusterActions], Awaitable[ExitCode]]) -> ExitCode:
-    """Connect to the cluster, run one action, and return its exit code."""
+def _run(action: Callable[[ClusterActions], Awaitable[None]]) -> None:
+    """Connect to the cluster, and run one action."""
     from kvstore.cli.commands.cluster.actions import ClusterActions  # noqa: PLC0415 - `--help` must not load the client
 
     options: CliOptions = click.get_current_context().obj
-    return with_nodes(options, lambda nodes: action(ClusterActions(nodes, options.output)))
+    with_nodes(options, lambda nodes: action(ClusterActions(nodes, options.output)))
 
 
-def _stage(step: str, **fields: object) -> ExitCode:
-    return _run(lambda actions: actions.stage(step, **fields))
+def _stage(step: str, **fields: object) -> None:
+    _run(lambda actions: actions.stage(step, **fields))
 
 
 @click.group("cluster", cls=_OrderedGroup)
@@ -78,131 +77,129 @@ def cluster_command() -> None:
 @cluster_command.command("join")
 @click.argument("name", type=NAME)
 @common_options
-def join(name: str) -> ExitCode:
+def join(name: str) -> None:
     """Stage adding the node NAME to the cluster.
 
     Start the new node with `kvstore serve --join` first.
     """
-    return _stage("join", name=name)
+    _stage("join", name=name)
 
 
 @cluster_command.command("leave")
 @click.argument("name", type=NAME)
 @common_options
-def leave(name: str) -> ExitCode:
+def leave(name: str) -> None:
     """Stage removing the member NAME, whether it is up or down."""
-    return _stage("leave", name=name)
+    _stage("leave", name=name)
 
 
 @cluster_command.command("replace")
 @click.argument("old", type=NAME)
 @click.argument("new", type=NAME)
 @common_options
-def replace(old: str, new: str) -> ExitCode:
+def replace(old: str, new: str) -> None:
     """Stage replacing the member OLD with the node NEW.
 
     NEW takes over all partitions of OLD. Start NEW with `kvstore serve --join` first. OLD may be down. Once it is
     removed, it never counts towards a quorum again, even if it restarts.
     """
-    return _stage("replace", old=old, new=new)
+    _stage("replace", old=old, new=new)
 
 
 @cluster_command.command("address")
 @click.argument("name", type=NAME)
 @click.argument("peer", type=ADDRESS, metavar="HOST:PORT")
 @common_options
-def address(name: str, peer: str) -> ExitCode:
+def address(name: str, peer: str) -> None:
     """Stage changing the peer address of the member NAME.
 
     After the commit, the other members connect to NAME at HOST:PORT.
     """
-    return _stage("address", name=name, address=peer)
+    _stage("address", name=name, address=peer)
 
 
 @cluster_command.command("zone")
 @click.argument("name", type=NAME)
 @click.argument("zone_name", type=ZONE, metavar="ZONE")
 @common_options
-def zone(name: str, zone_name: str) -> ExitCode:
+def zone(name: str, zone_name: str) -> None:
     """Stage assigning the member NAME to ZONE.
 
     Pass an empty ZONE ('') to remove the member's zone.
     """
-    return _stage("zone", name=name, zone=zone_name)
+    _stage("zone", name=name, zone=zone_name)
 
 
 @cluster_command.command("replicas")
 @click.argument("count", type=click.IntRange(1, 9), metavar="N")
 @common_options
-def replicas(count: int) -> ExitCode:
+def replicas(count: int) -> None:
     """Stage changing the number of replicas per key to N."""
-    return _stage("replicas", replicas=count)
+    _stage("replicas", replicas=count)
 
 
 @cluster_command.command("balance")
 @common_options
-def balance() -> ExitCode:
+def balance() -> None:
     """Stage spreading the partitions evenly across the members."""
-    return _stage("balance")
+    _stage("balance")
 
 
 @cluster_command.command("plan")
 @common_options
-def plan() -> ExitCode:
+def plan() -> None:
     """Show what the staged membership change would do.
 
     The plan lists the data that would move, and says how many nodes can fail during the change. If a membership change
     is in progress, this command shows its progress instead.
     """
-    return _run(lambda actions: actions.plan())
+    _run(lambda actions: actions.plan())
 
 
 @cluster_command.command("commit")
 @option("--plan", "plan_id", type=ID, help="Commit only if the plan still has this id, as printed by `plan`.")
 @common_options
-def commit(plan_id: str | None) -> ExitCode:
+def commit(plan_id: str | None) -> None:
     """Apply the staged membership change and wait for it to end.
 
     Ctrl-C stops waiting, but the membership change continues. If a change is already in progress, this command waits
     for that change instead.
     """
-    return _run(lambda actions: actions.commit(plan_id))
+    _run(lambda actions: actions.commit(plan_id))
 
 
 @cluster_command.command("progress")
 @option("--no-wait", is_flag=True, help="Print the current progress and exit.")
 @common_options
-def progress(*, no_wait: bool) -> ExitCode:
+def progress(*, no_wait: bool) -> None:
     """Follow the running membership change until it ends.
 
     If no change is in progress, this command shows how the last change ended.
     """
-    return _run(lambda actions: actions.progress(wait=not no_wait))
+    _run(lambda actions: actions.progress(wait=not no_wait))
 
 
 @cluster_command.command("abort")
 @common_options
-def abort() -> ExitCode:
+def abort() -> None:
     """Discard a staged membership change, or undo a running one.
 
     This command waits until the previous membership is restored. A change cannot be aborted after all data has been
     copied and its last step has started.
     """
-    return _run(lambda actions: actions.abort())
+    _run(lambda actions: actions.abort())
 
 
 @cluster_command.command("recover")
 @click.option(
-    "--accept-data-loss",
-    is_flag=True,
-    help="Accept the data loss and recover. This flag has no environment variable.",
+    "--accept-data-loss", is_flag=True, help="Accept the data loss and recover. This flag has no environment variable."
 )
 @option("--loss", "loss_id", type=ID, help="Recover only if the loss still has this id, as printed by an earlier run.")
 @common_options
-def recover(*, accept_data_loss: bool, loss_id: str | None) -> ExitCode:
+def recover(*, accept_data_loss: bool, loss_id: str | None) -> None:
     """Recover a cluster that has permanently lost its majority.
 
     Without --accept-data-loss, this command only shows which members and data would be lost, changes nothing, and exits
     with code 2.
     """
-    return _run(lambda actions: actions.recover(accept_data_loss=accept_data_loss, loss_id=loss_id))
+    _run(lambda actions: actions.recover(accept_data_loss=accept_data_loss, loss_id=loss_id))

@@ -7,7 +7,6 @@ from math import inf
 import click
 
 from kvstore.api.addresses import HostPort, parse_address
-from kvstore.cli.common.backups.encryption_keys import encryption_key_option
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import (
     DURATION,
@@ -16,6 +15,7 @@ from kvstore.cli.common.options import (
     ParsedType,
     combine_options,
     credentials_options,
+    encryption_key_option,
     option,
     output_option,
 )
@@ -33,8 +33,8 @@ _per_side_credentials = combine_options(
 
 
 @click.command("copy")
-@click.argument("source", metavar="FROM")
-@click.argument("target", metavar="TO")
+@click.argument("source_text", metavar="FROM")
+@click.argument("target_text", metavar="TO")
 @option("--prefix", type=KEY, default="", help="Copy, compare and delete only the keys that start with this prefix.")
 @option(
     "--follow",
@@ -70,8 +70,8 @@ _per_side_credentials = combine_options(
 def copy_command(
     options: CliOptions,
     /,
-    source: str,
-    target: str,
+    source_text: str,
+    target_text: str,
     *,
     prefix: str,
     follow: bool,
@@ -113,26 +113,16 @@ def copy_command(
         timeout = inf if metrics else DEFAULT_TIMEOUT_S
     credential_files = options.credential_files | {name: file for name, file in files.items() if file}
     with backup_errors_as_failures():
-        source_location = endpoints.parse_location("FROM", source, credential_files, must_exist=True)
-        target_location = endpoints.parse_location("TO", target, credential_files, must_exist=only_checks)
-        source_location, target_location = endpoints.add_encryption_keys(
-            [source_location, target_location], files, credential_files
-        )
-        if source_location.overlaps(target_location):
+        locations = [
+            endpoints.parse_location("FROM", source_text, credential_files, must_exist=True),
+            endpoints.parse_location("TO", target_text, credential_files, must_exist=only_checks),
+        ]
+        source, target = endpoints.add_encryption_keys(locations, files, credential_files)
+        if source.overlaps(target):
             raise click.UsageError(endpoints.SAME_STORE_MESSAGE)
-        if follow and "backup" in (source_location.kind, target_location.kind):
+        if follow and "backup" in (source.kind, target.kind):
             raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
-        job = run.CopyJob(
-            source_location,
-            target_location,
-            prefix,
-            follow,
-            only_checks,
-            delete,
-            timeout,
-            metrics,
-            accept_source,
-            policies,
-        )
-        report = job.run()
+        report = run.CopyJob(
+            source, target, prefix, follow, only_checks, delete, timeout, metrics, accept_source, policies
+        ).run()
     render.show_copy_report(report, options.output, only_checks=only_checks)

@@ -12,7 +12,8 @@ from typing import Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.api.addresses import as_address_list, backend_kind, parse_file_address
+from kvstore.api.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
+from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.credentials import NO_CREDENTIALS, VARIABLES, Credentials
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
@@ -70,6 +71,10 @@ class CopyLocation:
         if self.is_local:
             return FileStore(self.address)
         return store_for_address(self.address, self.credentials, routing=False, idempotent=False, is_bulk=True)
+
+    def nodes(self) -> BulkNodes:
+        """Return an unopened HTTP client for a cluster."""
+        return BulkNodes(parse_endpoints(self.address, self.credentials.scheme), self.credentials)
 
 
 def parse_location(role: str, text: str, credential_files: Mapping[str, str], *, must_exist: bool) -> CopyLocation:

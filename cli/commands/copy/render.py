@@ -39,12 +39,9 @@ def show_copy_report(report: CopyReport, output: str | None, *, only_checks: boo
             ExitCode.NOT_ALLOWED if are_all_denied else ExitCode.VIOLATION,
         )
     if different.count:
-        advice = (
-            ""
-            if only_checks
-            else ", because one side changed during the copy. Stop its writers, or use --follow if neither is a backup."
-        )
-        raise CommandFailed(f"FROM and TO differ in {different.count:,} of their keys{advice}", ExitCode.VIOLATION)
+        message = f"FROM and TO differ in {different.count:,} of their keys"
+        advice = ", because one side changed during the copy. Stop its writers, or use --follow if neither is a backup."
+        raise CommandFailed(message if only_checks else message + advice, ExitCode.VIOLATION)
     if policy_problems:
         raise CommandFailed(f"FROM and TO differ in {len(policy_problems):,} of their policies", ExitCode.VIOLATION)
 

@@ -11,23 +11,21 @@ from time import monotonic
 
 import click
 
-from kvstore.api.addresses import HostPort, parse_endpoints
+from kvstore.api.addresses import HostPort
 from kvstore.api.connection_problems import CERTIFICATE, connection_problem
-from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
-from kvstore.cli.commands.copy.guarding import guarding_source
-from kvstore.cli.commands.copy.policy_access import require_policy_access
+from kvstore.cli.commands.copy.preconditions import guarding_source, require_policy_access
 from kvstore.cli.common import signals
-from kvstore.cli.common.backups.files import check_progress, summarize_backup
+from kvstore.cli.common.backups.files import check_backups, summarize_backup
 from kvstore.cli.common.backups.snapshot import save_snapshot
 from kvstore.cli.common.connect import no_response_as_unreachable
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain
-from kvstore.tools.copy.backup_source import BackupSource, merge, restore_into_file, save, save_file
-from kvstore.tools.copy.checkpoint import CopyCheckpoint, UnknownCheckpointVersion
+from kvstore.tools.copy.backup_source import BackupSource, CopySource, merge, restore_into_file, save, save_file
+from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copier import Copier, check
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.follower import Follower
@@ -75,7 +73,7 @@ class CopyJob:
     def run(self) -> CopyReport:
         """Run the copy or the comparison, and return its report.
 
-        Raises CommandFailed, UsageError, BackupError or OSError on failure.
+        Raises ToolFailed, UsageError, BackupError or OSError on failure.
         """
         with ProgressDisplay() as self._progress:
             self._report = CopyReport(self._progress.show, self._progress.print_line)
@@ -84,8 +82,6 @@ class CopyJob:
                 signals.run(self._run())
             except SourceChanged as error:
                 raise CommandFailed(str(error), ExitCode.CONDITION_FAILED) from None
-            except UnknownCheckpointVersion as error:
-                raise CommandFailed(str(error)) from None
             except KvstoreError as error:
                 raise _command_error(error, signals.change_status(), "A request failed during the copy: ") from None
             except OSError as error:
@@ -109,13 +105,12 @@ class CopyJob:
             else:
                 await self._copy_to_store(source, await self._open_store(self.target, stack))
 
-    async def _open(self, location: CopyLocation, stack: AsyncExitStack) -> StoreEndpoint | BackupSource:
+    async def _open(self, location: CopyLocation, stack: AsyncExitStack) -> CopySource:
         """Open a store, or verify and open a backup together with the backups that it builds on."""
         if location.kind != "backup":
             return await self._open_store(location, stack)
         chain = load_chain([Path(location.address)], location.encryption_key)
-        for backup in chain:
-            backup.check(check_progress(self._progress, backup.path))
+        check_backups(chain, self._progress)
         summarize_backup(chain[-1])  # This warns about data that the backup omits.
         return BackupSource(chain, self.prefix)
 
@@ -134,17 +129,15 @@ class CopyJob:
                 await endpoint.store.open()
                 await endpoint.sample_keys()
         except KvstoreError as error:
-            raise _command_error(
-                error, _credentials_advice(error, location.role), f"Cannot open {location.role}: "
-            ) from None
+            advice = _credentials_advice(error, location.role)
+            raise _command_error(error, advice, f"Cannot open {location.role}: ") from None
         if self.with_policies and (self.only_checks or self.target.kind != "backup" or location.kind == "engine"):
             await require_policy_access(location, endpoint, self._progress.print_line)
         return endpoint
 
-    async def _copy_to_backup(self, source: StoreEndpoint | BackupSource, path: Path) -> None:
+    async def _copy_to_backup(self, source: CopySource, path: Path) -> None:
         """Write a backup file by merging a chain of backups, taking a snapshot, or reading an engine's keys."""
         report = self._report
-        credentials = self.source.credentials
         key = self.target.encryption_key
         if isinstance(source, BackupSource):
             if path in [backup.path.resolve() for backup in source.chain]:
@@ -154,7 +147,7 @@ class CopyJob:
                 )
             backup = merge(source, path, key)
         elif self.source.kind == "cluster":
-            async with BulkNodes(parse_endpoints(self.source.address, credentials.scheme), credentials) as nodes:
+            async with self.source.nodes() as nodes:
                 backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix, key)
         elif isinstance(source.store, FileStore):
             report.print_line(POLICIES_SCOPE_NOTICE if self.prefix else FULL_SCOPE_NOTICE)
@@ -168,19 +161,16 @@ class CopyJob:
             await check(source, BackupSource([backup], self.prefix), report)
         signals.set_change_status(COMPLETE_STATUS)
         summarize_backup(backup)  # This warns about data that the backup omits.
-        report.keys = backup.trailer.keys
-        report.written = backup.trailer.keys
-        report.checked = backup.trailer.keys
+        report.keys = report.written = report.checked = backup.trailer.keys
 
-    async def _copy_to_store(self, source: StoreEndpoint | BackupSource, target: StoreEndpoint) -> None:
+    async def _copy_to_store(self, source: CopySource, target: StoreEndpoint) -> None:
         """Copy keys into a cluster, engine or file.
 
         If the copy is complete, delete the checkpoint file that is kept for resuming it.
         """
         if isinstance(source, StoreEndpoint) and self.source.kind == self.target.kind != "file":
-            with suppress(
-                *PROBE_REJECTIONS
-            ):  # If the target rejects the probe, the copy shows whether it rejects keys too.
+            # If the target rejects the probe, the copy shows whether it rejects keys too.
+            with suppress(*PROBE_REJECTIONS):
                 if await source.is_same_as(target):
                     raise click.UsageError(SAME_STORE_MESSAGE)
         signals.set_change_status(UNFINISHED_COPY_STATUS)
@@ -197,7 +187,7 @@ class CopyJob:
                 checkpoint.delete()
                 signals.set_change_status(COMPLETE_STATUS)
 
-    async def _restore_or_announce_scope(self, source: StoreEndpoint | BackupSource, target: StoreEndpoint) -> int:
+    async def _restore_or_announce_scope(self, source: CopySource, target: StoreEndpoint) -> int:
         """Say what the copy includes, and restore a backup with policies or history if the target is an empty file.
 
         Return the number of restored keys.
@@ -256,7 +246,7 @@ class CopyJob:
         from kvstore.tools.copy.metrics import serving_metrics  # noqa: PLC0415 - imports aiohttp, which is slow
 
         self._report.print_line(f"serving metrics on http://{HostPort(*self._listener.getsockname()[:2])}/metrics")
-        return serving_metrics(self._listener, follower, self._report)
+        return serving_metrics(self._listener, follower)
 
     async def _follow(self, follower: Follower, guard: SourceGuard) -> None:
         """Keep copying changed keys until a signal arrives.
@@ -287,9 +277,8 @@ def _listen(address: HostPort) -> socket.socket:
 
 def _command_error(error: KvstoreError, advice: str, message_prefix: str) -> CommandFailed:
     """Return a CommandFailed with the error's exit code and the message "<prefix><error>; <advice>"."""
-    return CommandFailed(
-        message_prefix + "; ".join(filter(None, [describe_error(error).rstrip("."), advice])), exit_code_of(error)
-    )
+    message = "; ".join(filter(None, [describe_error(error).rstrip("."), advice]))
+    return CommandFailed(message_prefix + message, exit_code_of(error))
 
 
 def _credentials_advice(error: KvstoreError, role: str) -> str:

@@ -7,33 +7,20 @@ import socket
 import tempfile
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kvstore.api.addresses import HostPort
+from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.cluster.store import HttpStore
 from kvstore.cli.common.admin.local_ports import refuse_busy_ports
 from kvstore.cli.common.terminal.output import note
+from kvstore.client.async_client import AsyncClient
 from kvstore.tools.local.cluster import HOST, PROXIED_PORT_OFFSET, Layout, LocalCluster, free_layout, plain_environment
-
-if TYPE_CHECKING:
-    from kvstore.backends.cluster.nodes import Nodes
-    from kvstore.client.async_client import AsyncClient
-    from kvstore.tools.verify.faults.links import LinkProxies
-
-REQUEST_TIMEOUT_S = 5.0
-"""The timeout of the demo's clients, which is the same as an application's default."""
+from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses
+from kvstore.values import Consistency
 
 
 class DemoCluster(LocalCluster):
     """Three local nodes and their clients. As an async context manager, it stops the nodes and deletes their data."""
-
-    clients: dict[str, AsyncClient]
-    """For each node name, a client that contacts only that node."""
-    failover_client: AsyncClient
-    """A client that knows all nodes and fails over between them, as an application's client would."""
-    nodes: Nodes
-    """A low-level HTTP client for the cluster's status endpoints."""
-    links: LinkProxies
-    """The proxies through which the nodes reach each other, so that the demo can cut the network."""
 
     def __init__(self, keep_data: bool, base_port: int | None = None) -> None:
         """Choose ports and create a temporary directory, without starting the nodes.
@@ -65,24 +52,29 @@ class DemoCluster(LocalCluster):
         super().__init__(plans, note)
 
     async def __aenter__(self) -> DemoCluster:
-        from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
-        from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415
-        from kvstore.client.async_client import AsyncClient  # noqa: PLC0415
-        from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses  # noqa: PLC0415
-
-        self.links = LinkProxies(
-            {
-                name: ProxyAddresses(HostPort(HOST, self.layout.peer_port(index)), listen)
-                for index, (name, listen) in enumerate(self._listen_addresses.items())
-            }
-        )
-        self.clients = {
-            name: AsyncClient(HttpStore([url], timeout_s=REQUEST_TIMEOUT_S)) for name, url in self.urls.items()
+        addresses = {
+            name: ProxyAddresses(HostPort(HOST, self.layout.peer_port(index)), listen)
+            for index, (name, listen) in enumerate(self._listen_addresses.items())
         }
-        self.failover_client = AsyncClient(HttpStore(list(self.urls.values()), timeout_s=REQUEST_TIMEOUT_S))
+        self.links = LinkProxies(addresses)
+        """The proxies through which the nodes reach each other, so that the demo can cut the network."""
+        self.clients = {name: AsyncClient(HttpStore([url])) for name, url in self.urls.items()}
+        """For each node name, a client that contacts only that node."""
+        self.failover_client = AsyncClient(HttpStore(list(self.urls.values())))
+        """A client that knows all nodes and fails over between them, as an application's client would."""
         self.nodes = Nodes(list(self.urls.values()), retry=False)
+        """A low-level HTTP client for the cluster's status endpoints."""
         self.nodes.open()
         return self
+
+    async def read(self, node: str, key: str, consistency: Consistency) -> str | None:
+        """Return the text of a key as one node reads it, or None if the key does not exist."""
+        found = await self.clients[node].get(key, consistency=consistency)
+        return None if found is None else found.text
+
+    async def read_on_all_nodes(self, key: str) -> set[str | None]:
+        """Return the different results of a weak read through each node."""
+        return {await self.read(name, key, "weak") for name in self.names}
 
     async def __aexit__(self, *_: object) -> None:
         try:

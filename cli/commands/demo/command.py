@@ -6,8 +6,6 @@ import sys
 
 import click
 
-from kvstore.cli.commands.demo import fencing, partition, steps
-from kvstore.cli.commands.demo.cluster import DemoCluster
 from kvstore.cli.commands.demo.narrator import DemoAborted, Narrator
 from kvstore.cli.common.admin.local_ports import base_port_option
 from kvstore.cli.common.global_options import CliOptions
@@ -46,6 +44,9 @@ async def _run_steps(narrator: Narrator, keep: bool, base_port: int | None) -> N
 
     Raises CommandFailed if the requested ports are in use.
     """
+    from kvstore.cli.commands.demo import fencing, partition, steps  # noqa: PLC0415 - `--help` must not load the client
+    from kvstore.cli.commands.demo.cluster import DemoCluster  # noqa: PLC0415
+
     try:
         async with DemoCluster(keep, base_port) as cluster:
             await steps.start_cluster(cluster, narrator)

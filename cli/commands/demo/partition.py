@@ -37,7 +37,7 @@ async def cut_off_site(cluster: DemoCluster, narrator: Narrator) -> None:
     )
 
     written = await local.put("theme", CUT_OFF_WRITES["theme"], consistency="weak")
-    theme = await _weak_read(cluster, CUT_OFF_NODE, "theme")
+    theme = await cluster.read(CUT_OFF_NODE, "theme", "weak")
     narrator.record(
         "cut-off-weak",
         written.level == "weak" and theme == CUT_OFF_WRITES["theme"],
@@ -59,13 +59,13 @@ async def cut_off_site(cluster: DemoCluster, narrator: Narrator) -> None:
         f"A strong write through {MAJORITY_NODE} changes the price from {OLD_PRICE} to {NEW_PRICE}: "
         f"{describe_receipt(written.receipt)}.",
     )
-    price = await _weak_read(cluster, CUT_OFF_NODE, "price")
+    price = await cluster.read(CUT_OFF_NODE, "price", "weak")
     narrator.record(
         "cut-off-stale", price == OLD_PRICE, f"A weak read through {CUT_OFF_NODE} still returns the price {price}."
     )
 
     await remote.put("banner", NEWER_BANNER, consistency="weak")
-    banners = {name: await _weak_read(cluster, name, "banner") for name in (CUT_OFF_NODE, MAJORITY_NODE)}
+    banners = {name: await cluster.read(name, "banner", "weak") for name in (CUT_OFF_NODE, MAJORITY_NODE)}
     narrator.record(
         "diverged",
         banners == {CUT_OFF_NODE: OLDER_BANNER, MAJORITY_NODE: NEWER_BANNER},
@@ -96,14 +96,14 @@ async def reconnect_site(cluster: DemoCluster, narrator: Narrator) -> None:
     cluster.links.heal()
     expected = {**CUT_OFF_WRITES, "price": NEW_PRICE}
     await wait_for_same_versions(cluster, [*expected, "banner"])
-    values = {key: await _values_on_all_nodes(cluster, key) for key in expected}
+    values = {key: await cluster.read_on_all_nodes(key) for key in expected}
     narrator.record(
         "reconnected",
         values == {key: {value} for key, value in expected.items()},
         f"After {narrator.elapsed_s - started_s:.1f} s, the replicas agree. Weak reads through all nodes return "
         f"{', '.join(f'{key} = {_describe_values(found)}' for key, found in values.items())}.",
     )
-    banners = await _values_on_all_nodes(cluster, "banner")
+    banners = await cluster.read_on_all_nodes("banner")
     narrator.record(
         "superseded",
         banners == {NEWER_BANNER},
@@ -114,8 +114,8 @@ async def reconnect_site(cluster: DemoCluster, narrator: Narrator) -> None:
     expected_sum = sum(VIEWS.values())
 
     async def read_delivered_sum() -> int | None:
-        found = await cluster.clients[MAJORITY_NODE].get("page-views", consistency="strong")
-        return int(found.text) if found is not None and int(found.text) >= expected_sum else None
+        found = int(await cluster.read(MAJORITY_NODE, "page-views", "strong") or 0)
+        return found if found >= expected_sum else None
 
     total = await poll_until(read_delivered_sum, "the increments of both sides")
     narrator.record(
@@ -123,15 +123,6 @@ async def reconnect_site(cluster: DemoCluster, narrator: Narrator) -> None:
         total == expected_sum,
         f"The sides counted {' and '.join(map(str, VIEWS.values()))} page views, and a strong read returns {total}.",
     )
-
-
-async def _weak_read(cluster: DemoCluster, node: str, key: str) -> str | None:
-    found = await cluster.clients[node].get(key, consistency="weak")
-    return None if found is None else found.text
-
-
-async def _values_on_all_nodes(cluster: DemoCluster, key: str) -> set[str | None]:
-    return {await _weak_read(cluster, name, key) for name in cluster.names}
 
 
 def _describe_values(values: set[str | None]) -> str:

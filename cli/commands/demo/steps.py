@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.api.paths import CLUSTER, PLACEMENT
 from kvstore.cli.commands.demo.cluster import DemoCluster
 from kvstore.cli.commands.demo.narrator import Narrator, poll_until
+from kvstore.client.async_client import AsyncClient
 from kvstore.errors import NotApplied, OutcomeUnknown, QuorumUnavailable
-
-if TYPE_CHECKING:
-    from kvstore.client.async_client import AsyncClient
-    from kvstore.values import Receipt, Value
+from kvstore.values import Receipt, Value
 
 CANDIDATES = ("anna", "ben", "chloe")
 """The candidates in the demo's vote, one for each node."""
@@ -117,14 +115,10 @@ async def hold_vote(cluster: DemoCluster, narrator: Narrator) -> None:
         f"The candidates {', '.join(CANDIDATES)} propose themselves at the same time, each through a different node. "
         "The first proposal that reaches a majority of the replicas wins permanently."
     )
-    clients = list(cluster.clients.values())
-    decisions = await asyncio.gather(
-        *(client.vote("captain", candidate) for client, candidate in zip(clients, CANDIDATES, strict=True))
-    )
+    voters = zip(cluster.clients.values(), CANDIDATES, strict=True)
+    decisions = await asyncio.gather(*(client.vote("captain", candidate) for client, candidate in voters))
     winners = {decision.winner for decision in decisions}
-    views = ", ".join(
-        f"{candidate} sees {decision.winner}" for candidate, decision in zip(CANDIDATES, decisions, strict=True)
-    )
+    views = ", ".join(f"{name} sees {decision.winner}" for name, decision in zip(CANDIDATES, decisions, strict=True))
     narrator.record(
         "vote",
         len(winners) == 1 and winners <= set(CANDIDATES) and sum(decision.is_new for decision in decisions) <= 1,
@@ -219,11 +213,10 @@ async def kill_primary(cluster: DemoCluster, narrator: Narrator) -> str:
         f"Writes with an unknown outcome: {len(writer.unknown)}.",
     )
     survivor = cluster.others(primary)[0]
-    read = await cluster.clients[survivor].get(CounterWriter.KEY, consistency="strong")
-    found = int(read.text) if read is not None else None
+    found = await cluster.read(survivor, CounterWriter.KEY, "strong")
     narrator.record(
         "nothing-lost",
-        found is not None and writer.is_valid_final_value(found),
+        found is not None and writer.is_valid_final_value(int(found)),
         f"A strong read through {survivor} returns {found}. The last acknowledged write was {writer.acknowledged[-1]}.",
     )
     return primary
@@ -296,8 +289,7 @@ async def restart_nodes(cluster: DemoCluster, narrator: Narrator, survivor: str,
     started_s = narrator.elapsed_s
     await cluster.start(*restarted)
     await cluster.wait_ready(within_s=RECOVERY_TIMEOUT_S)
-    read = await cluster.clients[restarted[0]].get("motto", consistency="strong")
-    current_value = None if read is None else read.text
+    current_value = await cluster.read(restarted[0], "motto", "strong")
     narrator.record(
         "not-applied",
         current_value is not None and current_value != rejected_value,
@@ -322,8 +314,7 @@ async def wait_for_convergence(cluster: DemoCluster, narrator: Narrator) -> None
     )
     started_s = narrator.elapsed_s
     await wait_for_same_versions(cluster, keys)
-    reads = [await cluster.clients[name].get("note", consistency="weak") for name in cluster.names]
-    values = {read.text if read is not None else None for read in reads}
+    values = await cluster.read_on_all_nodes("note")
     narrator.record(
         "converged",
         values == {SURVIVOR_VALUE},

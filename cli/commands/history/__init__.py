@@ -1,5 +1,4 @@
 """The `history` command.
 
-`command.py` has its options, `key.py` shows the entries of a key, `diff.py` compares their values, and `prefix.py`
-lists the changes under a prefix.
+`command.py` has its options, `render.py` prints entries and changes, and `diff.py` compares two values.
 """

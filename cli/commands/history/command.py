@@ -6,11 +6,10 @@ from datetime import datetime
 
 import click
 
-from kvstore.cli.commands.history.key import show_diffs, show_json
-from kvstore.cli.commands.history.prefix import read_newest, show_changes
+from kvstore.cli.commands.history.render import read_newest, show_changes, show_diffs, show_json
+from kvstore.cli.common.connect import with_client
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.client import with_client
-from kvstore.cli.common.options import KEY, DashArgumentCommand, option, store_options, timeout_option
+from kvstore.cli.common.options import KEY, DashArgumentCommand, option, timed_store_options
 from kvstore.cli.common.terminal.confirmation import confirm, yes_option
 from kvstore.cli.common.terminal.output import show_fields, wants_json
 from kvstore.cli.common.times import PAST_TIME
@@ -29,8 +28,7 @@ from kvstore.cli.common.times import PAST_TIME
 @click.option("--erase", is_flag=True, help="Erase the whole history of the key or prefix, and keep current values.")
 @click.option("--all", "everything", is_flag=True, help="Allow --erase with an empty --prefix, which means every key.")
 @yes_option
-@timeout_option
-@store_options
+@timed_store_options
 @click.pass_obj
 def history_command(
     options: CliOptions,

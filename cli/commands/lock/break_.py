@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -10,15 +11,13 @@ from msgspec import to_builtins
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.locks.options import lock_store_options, name_argument
-from kvstore.cli.common.options import DashArgumentCommand
+from kvstore.cli.common.locks.options import name_argument
+from kvstore.cli.common.options import DashArgumentCommand, timed_store_options
 from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields, wants_json
 from kvstore.errors import OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from kvstore.backends.store import Store
     from kvstore.cluster.model.locks.outcomes import BreakResult, HolderIdentity
 
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
     multiple=True,
     help="Remove only the holder with this fencing token or election term. Can be repeated. [default: all holders]",
 )
-@lock_store_options
+@timed_store_options
 @click.pass_obj
 def break_command(options: CliOptions, *, name: str, fences: tuple[int, ...]) -> None:
     """Take the lock or election NAME away from its holder.

@@ -15,12 +15,11 @@ from kvstore.cli.common.locks.options import (
     TokenCommand,
     holder_parameters,
     lease_options,
-    lock_store_options,
     name_argument,
     permits_option,
 )
 from kvstore.cli.common.locks.requests import LOCK, acquire_lease, fetch_held_lock, format_seconds, renew_or_release
-from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options, option
+from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options, option, timed_store_options
 from kvstore.cli.common.terminal.output import show_fields, show_rows
 
 if TYPE_CHECKING:
@@ -50,7 +49,7 @@ lock_command.add_command(break_command)
 @lease_options
 @option("--owner", help="Name under which others see the holder. [default: user@host:pid of the parent process]")
 @permits_option
-@lock_store_options
+@timed_store_options
 @click.pass_obj
 def acquire_command(options: CliOptions, /, *, name: str, owner: str | None, **lease_settings: Any) -> None:
     """Acquire the lock NAME.
@@ -86,7 +85,7 @@ def release_command(options: CliOptions, *, name: str, token: str) -> None:
 
 @lock_command.command("show", cls=DashArgumentCommand)
 @name_argument
-@lock_store_options
+@timed_store_options
 @click.pass_obj
 def show_command(options: CliOptions, *, name: str) -> None:
     """Show who holds the lock NAME.
@@ -99,7 +98,7 @@ def show_command(options: CliOptions, *, name: str) -> None:
 
 @lock_command.command("list", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY, default="")
-@lock_store_options
+@timed_store_options
 @click.pass_obj
 def list_command(options: CliOptions, *, prefix: str) -> None:
     """List the held locks whose names start with PREFIX."""

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.backends.credentials import VARIABLES
-from kvstore.cli.common.connect import create_store
+from kvstore.cli.common.connect import create_client
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.locks.options import default_owner, lease_options, name_argument, permits_option
@@ -45,8 +45,8 @@ GRACE_FRACTION_MAX = 1 / 3
 The limit leaves time to renew a short lease.
 """
 
-_LOCK_RUN_FLAGS = ("--ttl", "--wait", "--owner", "--permits")
-"""The options of `lock run` whose environment variables the user's command must not inherit."""
+_WITHHELD_FLAGS = ("--ttl", "--wait", "--owner", "--permits", "--fence", "--file", "--endpoints")
+"""The options whose environment variables the user's command must not inherit."""
 
 
 @click.command("run", cls=DashArgumentCommand)
@@ -78,9 +78,8 @@ def run_command(options: CliOptions, /, *, command: tuple[str, ...], owner: str 
       127    COMMAND was not found
       128+N  COMMAND was killed by signal N
     """
-    owner_name = default_owner(os.getpid()) if owner is None else owner
     logging.getLogger("kvstore.client").setLevel(logging.ERROR)  # This command reports lease problems itself.
-    lock_run = LockRun(options, command, owner_name, **lease_settings)
+    lock_run = LockRun(options, command, default_owner(os.getpid()) if owner is None else owner, **lease_settings)
     try:
         require_command_exists(command[0])
         return asyncio.run(lock_run.run())
@@ -125,11 +124,9 @@ class LockRun:
             KvstoreError: The request for the lock failed.
             CancelledError: A signal arrived before the command was started.
         """
-        from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - the client is slow to import
-
         self._acquiring_task = asyncio.current_task()
         blocked_signals = intercept_signals(self._on_signal)
-        async with AsyncClient(create_store(self.options)) as client:
+        async with create_client(self.options) as client:
             lock = client.lock(self.name, ttl=self.ttl, wait=self.wait, owner=self.owner, permits=self.permits)
             try:
                 await lock.acquire()
@@ -153,8 +150,7 @@ class LockRun:
         fence = lock.fence if self.permits == 1 else None
         environment = command_environment(os.environ, self.options, self.name, fence)
         self._acquiring_task = None
-        process = await CommandProcess.start(self.command, environment, blocked_signals)
-        self._process = process
+        self._process = process = await CommandProcess.start(self.command, environment, blocked_signals)
         for number in self._pending_signals:
             process.send_signal(number)
         exited = loop.create_task(process.wait())
@@ -226,11 +222,7 @@ def command_environment(
     The variables for the options of `lock run` itself are removed. Otherwise a nested `kvstore put` would, for example,
     take the lease time in KVSTORE_TTL as the time to live of its value.
     """
-    removed = {env_variable_for(flag) for flag in _LOCK_RUN_FLAGS} | {
-        "KVSTORE_FENCE",
-        "KVSTORE_FILE",
-        "KVSTORE_ENDPOINTS",
-    }
+    removed = set(map(env_variable_for, _WITHHELD_FLAGS))
     file = options.chosen_file()
     if file is None:
         removed.update(VARIABLES.values())

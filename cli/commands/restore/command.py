@@ -6,9 +6,8 @@ from pathlib import Path
 
 import click
 
-from kvstore.cli.common.backups.encryption_keys import encryption_key_option, load_encryption_key
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import common_options
+from kvstore.cli.common.options import common_options, encryption_key_option
 
 
 @click.command("restore")
@@ -48,6 +47,6 @@ def restore_command(
     if accept_partial:
         run.accept_partial_restore(options)
     elif files:
-        run.restore_from(options, files, load_encryption_key(encryption_key_file, options.credential_files))
+        run.restore_from(options, files, encryption_key_file)
     else:
         raise click.UsageError("Missing argument 'FILE...'.")

@@ -8,7 +8,8 @@ from pathlib import Path
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
-from kvstore.cli.common.backups.files import backup_errors_as_failures, check_progress, summarize_backup
+from kvstore.cli.common.backups.encryption_keys import load_encryption_key
+from kvstore.cli.common.backups.files import backup_errors_as_failures, check_backups, summarize_backup
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import note, show_fields
@@ -16,7 +17,6 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_entries, load_chain
-from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
 from kvstore.tools.errors import describe_error
 
@@ -27,11 +27,12 @@ UNFINISHED_STATUS = (
 """The text that tells the user the cluster's state if a restore is interrupted after it has begun to write."""
 
 
-def restore_from(options: CliOptions, files: Sequence[Path], key: EncryptionKey | None) -> None:
+def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | None) -> None:
     """Verify the backup files, restore them into the cluster, and print a summary.
 
     Raises CommandFailed or KvstoreError on failure.
     """
+    key = load_encryption_key(key_file, options.credential_files)
     restored_keys = 0
     endpoints = options.endpoints  # Report an invalid address before the slow verification of the files.
 
@@ -47,8 +48,7 @@ def restore_from(options: CliOptions, files: Sequence[Path], key: EncryptionKey 
 
     with backup_errors_as_failures(), ProgressDisplay() as progress:
         chain = load_chain(files, key)
-        for backup in chain:
-            backup.check(check_progress(progress, backup.path))
+        check_backups(chain, progress)
         total = chain[0].trailer.keys if len(chain) == 1 else sum(entry.is_user_value for entry in chain_entries(chain))
     try:
         # Use a new progress bar, because a bar that has been full no longer estimates the remaining time.

@@ -7,12 +7,12 @@ from datetime import datetime
 
 import click
 
+from kvstore.cli.common.connect import with_client
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.client import with_client
 from kvstore.cli.common.keys.options import if_match_option, parse_if_match
 from kvstore.cli.common.keys.results import write_result_fields
-from kvstore.cli.common.options import KEY, DashArgumentCommand, store_options, timeout_option
+from kvstore.cli.common.options import KEY, DashArgumentCommand, timed_store_options
 from kvstore.cli.common.terminal.confirmation import yes_option
 from kvstore.cli.common.terminal.output import show_fields
 from kvstore.cli.common.times import PAST_TIME
@@ -30,8 +30,7 @@ from kvstore.cli.common.times import PAST_TIME
 )
 @click.option("--dry-run", is_flag=True, help="With --prefix, print the whole plan and write nothing.")
 @yes_option
-@timeout_option
-@store_options
+@timed_store_options
 @click.pass_obj
 def rollback_command(
     options: CliOptions,

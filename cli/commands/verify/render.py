@@ -71,15 +71,8 @@ def print_result(
     """
     timeline_path = _write_timeline(result, history, timeline)
     if output == "json":
-        print(
-            json.dumps(
-                {
-                    **_result_fields(result),
-                    "timeline": None if timeline_path is None else str(timeline_path),
-                    **extra_fields,
-                }
-            )
-        )
+        timeline_field = {"timeline": None if timeline_path is None else str(timeline_path)}
+        print(json.dumps({**_result_fields(result), **timeline_field, **extra_fields}))
     else:
         print(result.verdict)
         for line in _text_lines(result):
@@ -145,10 +138,8 @@ def _finding_lines(finding: Finding) -> Iterator[str]:
         yield ""
         yield from (f"  {line}" for line in table_lines(cells, shutil.get_terminal_size().columns - 2))
         if not finding.is_minimal and finding.check == "linearizability":
-            yield from (
-                "",
-                "  This counterexample may not be minimal, because the search for a smaller one hit its limit.",
-            )
+            yield ""
+            yield "  This counterexample may not be minimal, because the search for a smaller one hit its limit."
 
 
 def _list_keys(keys: Sequence[str]) -> str:
@@ -163,14 +154,10 @@ def _write_timeline(result: CheckResult, history: History, timeline: Path | None
     if not result.findings:
         return None
     try:
-        path = timeline or _temporary_timeline_path(history.source)
+        name = f"{Path(history.source).name or 'history'}.html"
+        path = timeline or Path(tempfile.mkdtemp(prefix="kvstore-timeline-"), name)  # Nothing goes next to the history.
         path.write_text(page_of(history, result, history.source), "utf-8")
     except OSError as error:
         note(f"kvstore: Cannot write the timeline: {error}. With --history, --timeline FILE selects another path.")
         return None
     return path
-
-
-def _temporary_timeline_path(source: str) -> Path:
-    """Return a path for the timeline in a new temporary directory, so that nothing is written next to the history."""
-    return Path(tempfile.mkdtemp(prefix="kvstore-timeline-")) / f"{Path(source).name or 'history'}.html"

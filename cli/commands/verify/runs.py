@@ -87,9 +87,7 @@ def run_and_check(
     try:
         with ProgressDisplay(every_s=5.0) as progress:
             result = run(
-                _run_on_local_cluster(plan, progress)
-                if endpoints is None
-                else _run_on_endpoints(plan, endpoints, progress)
+                _run_locally(plan, progress) if endpoints is None else _run_remotely(plan, endpoints, progress)
             )
     except KeyboardInterrupt:
         if not plan.keep:
@@ -113,7 +111,7 @@ def _create_run_directory(data: Path | None, run_id: str) -> Path:
     return directory
 
 
-async def _run_on_endpoints(plan: RunPlan, endpoints: Sequence[str], progress: RunProgress) -> RunResult:
+async def _run_remotely(plan: RunPlan, endpoints: Sequence[str], progress: RunProgress) -> RunResult:
     survey = _survey_nodes if backend_kind(endpoints) == "cluster" else _survey_store
     named, skipped = await survey(plan, endpoints)
     for reason in dict.fromkeys(skipped.values()):
@@ -191,7 +189,7 @@ def _require_permissions(plan: RunPlan, allowed: Iterable[str]) -> None:
         raise CommandFailed(message, ExitCode.NOT_ALLOWED)
 
 
-async def _run_on_local_cluster(plan: RunPlan, progress: RunProgress) -> RunResult:
+async def _run_locally(plan: RunPlan, progress: RunProgress) -> RunResult:
     progress.print_line(
         f"testing {plan.nodes} local nodes for {plan.time_s:g} s with seed {plan.seed}, in {plan.directory}"
     )

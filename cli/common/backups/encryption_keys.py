@@ -1,25 +1,17 @@
-"""The `--encryption-key-file` option of `backup`, `restore` and `copy`, and the loading of the key that it names."""
+"""Loads the key that `--encryption-key-file` names."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
+from kvstore.api.text_files import redact_path
+from kvstore.api.text_values import strip_quotes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.options import option
-
-if TYPE_CHECKING:
-    from kvstore.tools.backup.encryption import EncryptionKey
-
-encryption_key_option = option(
-    "--encryption-key-file",
-    metavar="FILE",
-    help="File that contains the key for encrypted backups. Create one with `kvstore backup create-key FILE`.",
-)
+from kvstore.tools.backup.encryption import EncryptionKey, read_key_file
 
 
 def load_encryption_key(file: str | None, credential_files: Mapping[str, str]) -> EncryptionKey | None:
@@ -28,11 +20,6 @@ def load_encryption_key(file: str | None, credential_files: Mapping[str, str]) -
     Raises CommandFailed if the file is unusable. Raises UsageError if an encryption key is among the TLS keys in
     `credential_files`, because the backup would otherwise be written without encryption.
     """
-    # These modules are imported here so that `--help` starts faster.
-    from kvstore.api.text_files import redact_path  # noqa: PLC0415
-    from kvstore.api.text_values import strip_quotes  # noqa: PLC0415
-    from kvstore.tools.backup.encryption import read_key_file  # noqa: PLC0415
-
     if file is None:
         tls_keys = [credential_files.get(name, "") for name in ("key", "from_key", "to_key")]
         if any(map(_is_encryption_key, [*tls_keys, os.environ.get("KVSTORE_KEY", "")])):
@@ -56,8 +43,6 @@ def load_encryption_key(file: str | None, credential_files: Mapping[str, str]) -
 
 
 def _is_encryption_key(file: str) -> bool:
-    from kvstore.tools.backup.encryption import read_key_file  # noqa: PLC0415 - `--help` starts faster without it
-
     path = os.path.expanduser(file)
     try:
         return os.path.isfile(path) and bool(read_key_file(Path(path)))  # Reading a pipe would consume its content.

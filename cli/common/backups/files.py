@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -25,13 +25,17 @@ def backup_errors_as_failures() -> Iterator[None]:
         message = "The node does not support backups. Upgrade the node, and use `kvstore export` until then."
         raise CommandFailed(message, ExitCode.CONDITION_FAILED) from None
     except BackupError as error:
-        raise CommandFailed(
-            str(error), ExitCode.VIOLATION if isinstance(error, CorruptBackup) else ExitCode.USAGE
-        ) from None
+        code = ExitCode.VIOLATION if isinstance(error, CorruptBackup) else ExitCode.USAGE
+        raise CommandFailed(str(error), code) from None
     except OSError as error:
-        raise CommandFailed(
-            f"Cannot read or write {error.filename or 'the backup'}: {error.strerror}; no file was replaced"
-        ) from None
+        message = f"Cannot read or write {error.filename or 'the backup'}: {error.strerror}; no file was replaced"
+        raise CommandFailed(message) from None
+
+
+def check_backups(backups: Iterable[Backup], progress: ProgressDisplay) -> None:
+    """Verify the backup files and load their totals. Raises BackupError or OSError."""
+    for backup in backups:
+        backup.check(check_progress(progress, backup.path))
 
 
 def check_progress(progress: ProgressDisplay, path: Path) -> OnProgress:
@@ -48,17 +52,12 @@ def summarize_backup(backup: Backup) -> dict[str, object]:
     trailer = backup.trailer
     for omission in trailer.omitted:
         note(f"kvstore: the backup {backup.path.name} lacks {omission}")
-    incremental = (
-        {"since": header.base_file.decode(errors="replace"), "deleted": trailer.deleted} if header.base else {}
-    )
-    omitted = {"lacks": list(trailer.omitted)} if trailer.omitted else {}
-    moment = rfc3339(header.moment_ms)
-    return {
-        "file": str(backup.path),
-        "moment": moment,
-        "keys": trailer.keys,
-        **incremental,
-        "bytes": backup.size,
-        **omitted,
-        **({"encrypted": True} if backup.is_encrypted else {}),
-    }
+    fields: dict[str, object] = {"file": str(backup.path), "moment": rfc3339(header.moment_ms), "keys": trailer.keys}
+    if header.base:
+        fields |= {"since": header.base_file.decode(errors="replace"), "deleted": trailer.deleted}
+    fields["bytes"] = backup.size
+    if trailer.omitted:
+        fields["lacks"] = list(trailer.omitted)
+    if backup.is_encrypted:
+        fields["encrypted"] = True
+    return fields

@@ -54,39 +54,32 @@ async def save_snapshot(
         BaseFromOtherCluster: The base backups belong to another cluster.
         OSError: A file could not be read or written.
     """
+
+    async def attempt() -> Backup:
+        def show_progress(fraction: float) -> None:
+            progress.show(f"backup: {fraction:.0%}, {writer.trailer.keys:,} keys", fraction, 1)
+
+        async with SnapshotDownload(nodes) as download:
+            snapshot = download.snapshot
+            path = path_for_time(snapshot.moment_ms)
+            base = _base_reference(base_chain, path, snapshot.cluster_id)
+            header = BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)
+            with BackupWriter(path, header, key, prefix) as writer:
+                async for block in differences(chain_blocks(base_chain), download.blocks(show_progress)):
+                    writer.add_block(block)
+                writer.trailer.omitted = tuple(sorted(download.omitted))
+                backup = writer.finish(check_progress(progress, path))
+            download.is_saved = not prefix
+        return backup
+
     for _ in range(SNAPSHOT_ATTEMPTS - 1):
         try:
-            return await _write_snapshot(nodes, path_for_time, base_chain, progress, prefix, key)
+            return await attempt()
         except KvstoreError as error:
             if error.code != "snapshot-gone":
                 raise
             progress.print_line("a node restarted or the membership changed; restarting the backup with a new snapshot")
-    return await _write_snapshot(nodes, path_for_time, base_chain, progress, prefix, key)
-
-
-async def _write_snapshot(
-    nodes: Nodes,
-    path_for_time: PathForTime,
-    base_chain: Sequence[Backup],
-    progress: ProgressDisplay,
-    prefix: str,
-    key: EncryptionKey | None,
-) -> Backup:
-    def show_progress(fraction: float) -> None:
-        progress.show(f"backup: {fraction:.0%}, {writer.trailer.keys:,} keys", fraction, 1)
-
-    async with SnapshotDownload(nodes) as download:
-        snapshot = download.snapshot
-        path = path_for_time(download.snapshot.moment_ms)
-        base = _base_reference(base_chain, path, snapshot.cluster_id)
-        header = BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)
-        with BackupWriter(path, header, key, prefix) as writer:
-            async for block in differences(chain_blocks(base_chain), download.blocks(show_progress)):
-                writer.add_block(block)
-            writer.trailer.omitted = tuple(sorted(download.omitted))
-            backup = writer.finish(check_progress(progress, path))
-        download.is_saved = not prefix
-    return backup
+    return await attempt()
 
 
 def _base_reference(base_chain: Sequence[Backup], path: Path, cluster_id: str) -> tuple[str, bytes]:

@@ -17,7 +17,7 @@ from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 from kvstore.errors import KvstoreError
 from kvstore.values import AtomicUpdate, Delete, Put
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 def to_call_options(options: CliOptions) -> CallOptions:
@@ -27,12 +27,8 @@ def to_call_options(options: CliOptions) -> CallOptions:
 
 
 def run_request(
-    options: CliOptions,
-    request: Callable[[Store, CallOptions], Awaitable[Result]],
-    change: str = "",
-    *,
-    is_bulk: bool = False,
-) -> Result:
+    options: CliOptions, request: Callable[[Store, CallOptions], Awaitable[T]], change: str = "", is_bulk: bool = False
+) -> T:
     """Open the selected store, run a request against it, and return the request's result.
 
     Each node is tried only once, unless a response is lost or the request exceeds a rate limit.
@@ -42,12 +38,12 @@ def run_request(
         request: The function that sends the request.
         change: A description of the change, such as "the write of 'a'", for the message that is printed if the command
             is interrupted. It is empty for a read.
-        is_bulk: As for `with_store()`.
+        is_bulk: Whether to wait for a rate limit beyond the timeout, for as long as the work makes progress.
     """
     call_options = to_call_options(options)
 
-    def send(store: Store) -> Awaitable[Result]:
-        return track_change(change, request(store, call_options)) if change else request(store, call_options)
+    def send(store: Store) -> Awaitable[T]:
+        return track_change(change, request(store, call_options))
 
     try:
         with no_response_as_unreachable():

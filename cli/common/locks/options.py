@@ -19,8 +19,7 @@ from kvstore.cli.common.options import (
     ParsedType,
     combine_options,
     option,
-    store_options,
-    timeout_option,
+    timed_store_options,
 )
 
 OWNER_BYTES_MAX = 256
@@ -81,9 +80,7 @@ permits_option = option(
     default=1,
     help="Number of clients that may hold the lock at the same time. All clients must give the same number.",
 )
-lock_store_options = combine_options([timeout_option, store_options])
-"""The options that select the store and the request timeout."""
-holder_parameters = combine_options([name_argument, _token_argument, lock_store_options])
+holder_parameters = combine_options([name_argument, _token_argument, timed_store_options])
 """The arguments and options of the commands that renew or release a lease."""
 
 

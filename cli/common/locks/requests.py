@@ -30,12 +30,10 @@ def acquire_lease(
 ) -> LockLease:
     """Acquire a lock and return its lease. Raises CommandFailed if the lock is still held after `wait` seconds."""
     # The default owner is the parent process, because this process exits as soon as it has printed the lease.
-    owner_name = default_owner(os.getppid()) if owner is None else owner
+    owner = default_owner(os.getppid()) if owner is None else owner
 
     async def acquire(store: Store) -> LockLease:
-        grant = store.acquire(
-            name, owner=owner_name, ttl_s=ttl, wait_s=wait, permits=permits, timeout_s=options.timeout
-        )
+        grant = store.acquire(name, owner=owner, ttl_s=ttl, wait_s=wait, permits=permits, timeout_s=options.timeout)
         return await track_change(f"acquiring {subject} {escape_unprintable(name)!r} for {ttl:g} s", grant)
 
     try:
@@ -54,11 +52,11 @@ def renew_or_release(
     action = "renewing" if result_field == "renewed" else "releasing"
     lock_token = read_token(token)
 
+    change = f"{action} {subject} {escape_unprintable(name)!r}"
+
     async def send(store: Store) -> None:
         request = store.renew if result_field == "renewed" else store.release
-        await track_change(
-            f"{action} {subject} {escape_unprintable(name)!r}", request(name, lock_token, timeout_s=options.timeout)
-        )
+        await track_change(change, request(name, lock_token, timeout_s=options.timeout))
 
     with_store(options, send)
     show_fields({"name": name, result_field: True}, options.output)

@@ -15,25 +15,15 @@ TOOL_TIMEOUT_S = 5.0
 
 def descendants(ancestor: int) -> list[int]:
     """Return the pids of a process's running descendants on Linux, with parents before their children."""
-    children: dict[int, list[int]] = {}
+    parents = {}
     exited = set()
-    for entry in Path("/proc").iterdir():
-        if not entry.name.isdigit():
-            continue
-        try:
-            state, parent = (entry / "stat").read_text().rpartition(")")[2].split()[:2]
-        except (OSError, ValueError):  # The process has exited in the meantime.
-            continue
-        children.setdefault(int(parent), []).append(int(entry.name))
-        if state in "ZX":
-            exited.add(int(entry.name))
-    found = []
-    unvisited = [ancestor]
-    while unvisited:
-        child_pids = children.get(unvisited.pop(0), [])
-        found += child_pids
-        unvisited += child_pids
-    return [pid for pid in found if pid not in exited]
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with suppress(OSError, ValueError):  # The process has exited in the meantime.
+            state, parent = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[:2]
+            parents[pid] = int(parent)
+            if state in "ZX":
+                exited.add(pid)
+    return [pid for pid in _with_descendants([ancestor], parents)[1:] if pid not in exited]
 
 
 def running_trees(roots: Collection[int]) -> list[int]:
@@ -47,10 +37,14 @@ def running_trees(roots: Collection[int]) -> list[int]:
         return list(roots)
     rows = (line.split() for line in listing.splitlines())
     parents = {int(pid): int(parent) for pid, parent, state in rows if not state.startswith("Z")}
-    found = [pid for pid in parents if pid in roots]
+    return _with_descendants([pid for pid in parents if pid in roots], parents)
+
+
+def _with_descendants(roots: list[int], parents: dict[int, int]) -> list[int]:
+    found = dict.fromkeys(roots)
     while children := [pid for pid, parent in parents.items() if parent in found and pid not in found]:
-        found += children
-    return found
+        found |= dict.fromkeys(children)
+    return list(found)
 
 
 def kill_windows_tree(pid: int) -> None:

@@ -17,6 +17,7 @@ from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import FRAME_BYTES, PARTIAL_SUFFIX, SUFFIX, Backup, BackupError, entry_key, entry_size
+from kvstore.tools.bulk_writer import in_batches
 
 LENGTH_MAX = 100
 """The most files in a chain of one full backup and its incremental backups.
@@ -104,18 +105,9 @@ def chain_entries(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
     return itertools.chain.from_iterable(chain_blocks(chain))
 
 
-def in_blocks(entries: Iterable[SnapshotEntry]) -> Iterator[tuple[SnapshotEntry, ...]]:
-    """Group entries into blocks that each fit into one request of a restore. The last block may be empty."""
-    part = []
-    size = 0
-    for entry in entries:
-        part.append(entry)
-        size += entry_size(entry)
-        if size > FRAME_BYTES or len(part) == ENTRIES_MAX:
-            yield tuple(part)
-            part = []
-            size = 0
-    yield tuple(part)
+def in_blocks(entries: Iterable[SnapshotEntry]) -> Iterator[Block]:
+    """Group entries into blocks that each fit into one request of a restore."""
+    return in_batches(entries, entry_size, FRAME_BYTES, ENTRIES_MAX)
 
 
 def chain_blocks(chain: Sequence[Backup]) -> Iterator[Block]:

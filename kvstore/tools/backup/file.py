@@ -130,41 +130,30 @@ _decode = msgpack.Decoder(Frame).decode
 
 def entry_size(entry: SnapshotEntry) -> int:
     """Return the approximate number of bytes that a key and its value take up in a backup, before compression."""
-    return ENTRY_BYTES + len(entry.key) + len(entry.value or b"") + sum(map(len, entry.fences or ()))
-
-
-def _entry_sizes(entries: Sequence[SnapshotEntry]) -> list[int]:
-    """Return entry_size() of each entry, but avoid the function call for the many entries without fencing tokens."""
-    return [
-        entry_size(entry) if entry.fences else ENTRY_BYTES + len(entry.key) + len(entry.value or b"")
-        for entry in entries
-    ]
+    size = ENTRY_BYTES + len(entry.key) + len(entry.value or b"")
+    return size + sum(map(len, entry.fences)) if entry.fences else size
 
 
 def is_backup(path: Path) -> bool:
     """Return True if `path` is a file that starts with the backup signature. Raise OSError if it cannot be read."""
-    if not path.is_file():
-        return False
-    with path.open("rb") as file:
-        return file.read(len(MAGIC_PREFIX)) == MAGIC_PREFIX
+    return _signature(path).startswith(MAGIC_PREFIX)
 
 
-def _is_encrypted_backup(path: Path) -> bool:
+def _signature(path: Path) -> bytes:
+    """Return the bytes at which a backup has its signature, or nothing if `path` is not a regular file."""
     if not path.is_file():
-        return False
+        return b""
     with path.open("rb") as file:
-        return file.read(len(ENCRYPTED_MAGIC)) == ENCRYPTED_MAGIC
+        return file.read(len(MAGIC))
 
 
 def _read_magic(path: Path) -> bytes:
     """Return the signature of a backup file. Raise CorruptBackup if this release does not know the signature."""
-    if not is_backup(path):
+    if not (magic := _signature(path)).startswith(MAGIC_PREFIX):
         raise CorruptBackup(
             f"Invalid backup: {path} is not a kvstore backup, or its first bytes are corrupt. "
             "If the file is compressed or archived, unpack it first"
         )
-    with path.open("rb") as file:
-        magic = file.read(len(MAGIC))
     if magic not in (MAGIC, ENCRYPTED_MAGIC):
         raise CorruptBackup(
             f"Unsupported backup format: {path} is corrupt, was copied in text mode, "
@@ -204,7 +193,7 @@ class BackupWriter:
         """
         if path.exists() and not is_backup(path) and (not path.is_file() or path.stat().st_size):
             raise BackupError(f"File exists: {path} is not a backup, so it was not replaced. Choose another name")
-        if key is None and _is_encrypted_backup(path):
+        if key is None and _signature(path) == ENCRYPTED_MAGIC:
             raise KeyMismatch(
                 f"Missing encryption key: {path} is encrypted, so it was not replaced with an unencrypted backup. "
                 "Pass a key with --encryption-key-file, or choose another name"
@@ -240,7 +229,7 @@ class BackupWriter:
         entries = self._filter.apply(entries)
         self.trailer.count(entries)
         # offsets[i] is the number of bytes before entries[i], counted from the start of the unfinished frame.
-        offsets = list(accumulate(_entry_sizes(entries), initial=self._bytes))
+        offsets = list(accumulate(map(entry_size, entries), initial=self._bytes))
         first = 0
         written_bytes = 0
         while (end := bisect_right(offsets, written_bytes + FRAME_BYTES)) < len(offsets):

@@ -63,16 +63,9 @@ class SnapshotDownload:
             task.cancel()
         await asyncio.gather(*self._requested.values(), return_exceptions=True)
         query = {"saved": "true"} if self.is_saved else {}
+        request = Request("DELETE", self._path, query, may_repeat=True, is_timed=False)
         with suppress(KvstoreError):
-            await self._nodes.send(
-                Request("DELETE", self._path, query, may_repeat=True, is_timed=False), DELETE_TIMEOUT_S
-            )
-
-    async def entries(self, on_progress: OnProgress) -> AsyncIterator[SnapshotEntry]:
-        """Yield the entries of blocks() one by one."""
-        async for block in self.blocks(on_progress):
-            for entry in block:
-                yield entry
+            await self._nodes.send(request, DELETE_TIMEOUT_S)
 
     async def blocks(self, on_progress: OnProgress) -> AsyncIterator[list[SnapshotEntry]]:
         """Yield the snapshot's entries in key order, page by page, and report the estimated progress after each page.
@@ -110,18 +103,8 @@ class SnapshotDownload:
             await asyncio.sleep(0)  # The task must send its request before the caller's work blocks the event loop.
 
     async def _fetch_page(self, after: bytes) -> SnapshotPage:
-        headers = {"Content-Type": "application/json", "Accept": f"{PACKED_SNAPSHOT_TYPE}, application/json"}
-        body = msgspec.json.encode({"after": after})
-        request = Request("POST", self._path, {}, headers, body, may_repeat=True, is_timed=False)
-        response = await send_skipping_older_nodes(self._nodes, request, STEP_TIMEOUT_S)
-        return decode_response(response, _decode_page, is_read=True)
-
-
-def _decode_page(response: NodeResponse) -> SnapshotPage:
-    """Decode a page of a snapshot. A node of an older release sends JSON instead of MessagePack."""
-    if response.headers.get("Content-Type") == PACKED_SNAPSHOT_TYPE:
-        return msgspec.msgpack.decode(response.body, type=SnapshotPage)
-    return msgspec.json.decode(response.body, type=SnapshotPage)
+        accept = f"{PACKED_SNAPSHOT_TYPE}, application/json"
+        return await _post(self._nodes, self._path, {"after": after}, SnapshotPage, STEP_TIMEOUT_S, Accept=accept)
 
 
 async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[Sequence[SnapshotEntry]], None]) -> None:
@@ -135,8 +118,8 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     version, fence, value_bytes = map(max, zip(*maxima, strict=True))
     part = RestorePart(chain[-1].header.name, version, fence, value_bytes)
 
-    async def send(entries: tuple[SnapshotEntry, ...], timeout_s: float = STEP_TIMEOUT_S) -> None:
-        await _post(nodes, RESTORE, replace(part, entries=entries), dict, timeout_s)
+    async def send(entries: Sequence[SnapshotEntry], timeout_s: float = STEP_TIMEOUT_S) -> None:
+        await _post(nodes, RESTORE, replace(part, entries=tuple(entries)), dict, timeout_s)
         on_written(entries)
 
     await send((), BEGIN_TIMEOUT_S)
@@ -149,10 +132,14 @@ async def accept_partial(nodes: Nodes) -> bool:
     return (await _post(nodes, ACCEPT_PARTIAL, {}, dict[str, bool], BEGIN_TIMEOUT_S))["accepted"]
 
 
-async def _post(nodes: Nodes, path: str, body: object, kind: type[T], timeout_s: float) -> T:
-    headers = {"Content-Type": "application/json"}
+async def _post(nodes: Nodes, path: str, body: object, kind: type[T], timeout_s: float, **headers: str) -> T:
+    def decode(response: NodeResponse) -> T:
+        """Decode JSON, or the MessagePack in which nodes of newer releases send the pages of a snapshot."""
+        if response.headers.get("Content-Type") == PACKED_SNAPSHOT_TYPE:
+            return msgspec.msgpack.decode(response.body, type=kind)
+        return msgspec.json.decode(response.body, type=kind)
+
+    headers = {"Content-Type": "application/json", **headers}
     request = Request("POST", path, {}, headers, msgspec.json.encode(body), may_repeat=True, is_timed=False)
     response = await send_skipping_older_nodes(nodes, request, timeout_s)
-    return decode_response(
-        response, lambda received: msgspec.json.decode(received.body, type=kind), is_read=not path.startswith(RESTORE)
-    )
+    return decode_response(response, decode, is_read=not path.startswith(RESTORE))

@@ -22,7 +22,8 @@ from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
 from kvstore.tools.backup.chain import chain_blocks, chain_entries, in_blocks
 from kvstore.tools.backup.encryption import EncryptionKey
-from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter, entry_size
+from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter
+from kvstore.tools.bulk_writer import in_batches
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyState, Pages
 from kvstore.tools.copy.report import CopyReport
@@ -37,20 +38,16 @@ class BackupSource:
 
     async def pages(self) -> Pages:
         """Yield pages of user keys in key order, without the keys that have expired since the backup was taken."""
-        page = []
-        size = 0
-        offset_s = _monotonic_offset_s()
-        for entry in self.entries():
-            expires_s = entry.expires_at_ms / 1000 - offset_s if entry.expires_at_ms else inf
-            if entry.is_user_value and expires_s > monotonic():
-                page.append(KeyState(entry.key.decode(), entry.value or b"", entry.content_type, expires_s))
-                size += entry_size(entry)
-            if size > FRAME_BYTES:
-                yield page
-                page = []
-                size = 0
-        if page:
+        for page in in_batches(self._live_keys(), lambda item: item.size, FRAME_BYTES):
             yield page
+
+    def _live_keys(self) -> Iterator[KeyState]:
+        prefix = self.prefix.encode()
+        offset_s = _monotonic_offset_s()
+        for entry in chain_entries(self.chain):
+            expires_s = entry.expires_at_ms / 1000 - offset_s if entry.expires_at_ms else inf
+            if entry.key.startswith(prefix) and entry.is_user_value and expires_s > monotonic():
+                yield KeyState(entry.key.decode(), entry.value or b"", entry.content_type, expires_s)
 
     async def count(self) -> int:
         """Return the approximate number of keys that pages() yields."""
@@ -72,13 +69,9 @@ class BackupSource:
     def _internal(self) -> Iterator[SnapshotEntry]:
         return takewhile(lambda entry: entry.key < AFTER_INTERNAL_KEYS, chain_entries(self.chain))
 
-    def entries(self) -> Iterator[SnapshotEntry]:
-        """Return the backup's entries under the prefix.
 
-        With an empty prefix, they include internal data such as access tokens.
-        """
-        prefix = self.prefix.encode()
-        return (entry for entry in chain_entries(self.chain) if entry.key.startswith(prefix))
+CopySource = StoreEndpoint | BackupSource
+"""What a copy or a comparison can read keys and policies from."""
 
 
 def merge(source: BackupSource, path: Path, key: EncryptionKey | None = None) -> Backup:
@@ -87,9 +80,8 @@ def merge(source: BackupSource, path: Path, key: EncryptionKey | None = None) ->
     Backup.check() must have been called on each backup.
     """
     last = source.chain[-1]
-    with BackupWriter(
-        path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id), key, source.prefix
-    ) as writer:
+    header = BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id)
+    with BackupWriter(path, header, key, source.prefix) as writer:
         for block in chain_blocks(source.chain):
             writer.add_block(block)
         writer.trailer.omitted = last.trailer.omitted
@@ -134,11 +126,8 @@ async def save(source: StoreEndpoint, path: Path, report: CopyReport, key: Encry
             for item in page:
                 expires_at_ms = 0 if item.expires_s == inf else int((offset_s + item.expires_s) * 1000)
                 try:
-                    block.append(
-                        SnapshotEntry(
-                            validation.key(item.key.encode()), version, item.value, item.content_type, expires_at_ms
-                        )
-                    )
+                    item_key = validation.key(item.key.encode())
+                    block.append(SnapshotEntry(item_key, version, item.value, item.content_type, expires_at_ms))
                 except BadRequest as error:
                     report.record_refusal(item.key, error)
             writer.add_block(block)

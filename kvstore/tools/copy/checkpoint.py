@@ -20,6 +20,7 @@ from tempfile import TemporaryFile
 from typing import IO
 
 from kvstore.tools.copy.pairs import KeyState
+from kvstore.tools.errors import ToolFailed
 
 HASH_BYTES = 8
 READ_BYTES = 1 << 20
@@ -28,7 +29,7 @@ VERSION = 1
 HEADER = MAGIC + b"%07d\n" % VERSION
 
 
-class UnknownCheckpointVersion(Exception):
+class UnknownCheckpointVersion(ToolFailed):
     """The checkpoint file or a source record has a format that this release cannot read. It was not changed."""
 
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import Protocol
+from dataclasses import dataclass
 
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
+from kvstore.tools.copy.backup_source import CopySource
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyPair, PageBoundaries, Pages, merge_listings
@@ -24,16 +25,6 @@ CONCURRENT_BATCHES = 3
 
 This keeps both stores busy, and leaves capacity for applications.
 """
-
-
-class KeyListing(Protocol):
-    """A store or a backup whose keys can be listed in order."""
-
-    def pages(self) -> Pages:
-        """Yield all keys and their values in pages, in key order."""
-
-    async def count(self) -> int:
-        """Return the approximate number of keys."""
 
 
 async def walk(source: Pages, target: Pages, phase: str, report: CopyReport) -> AsyncIterator[list[KeyPair]]:
@@ -49,36 +40,29 @@ async def walk(source: Pages, target: Pages, phase: str, report: CopyReport) -> 
     report.keys = done
 
 
-async def check(source: KeyListing, target: KeyListing, report: CopyReport) -> None:
+async def check(source: CopySource, target: CopySource, report: CopyReport) -> None:
     """Compare the source with the target and record the differences in the report. Nothing is written."""
     async for pairs in walk(source.pages(), target.pages(), "checking", report):
         report.different.add(pairs)
     report.checked = report.keys or 0
 
 
+@dataclass
 class Copier:
     """Copies the keys of a store or a backup into a target store.
 
     Its methods raise KvstoreError, and pass on the errors of the source and the checkpoint.
     """
 
-    def __init__(
-        self,
-        source: KeyListing,
-        target: StoreEndpoint,
-        checkpoint: CopyCheckpoint,
-        report: CopyReport,
-        *,
-        deletes: bool,
-        policies: PolicyCopier | None = None,
-    ) -> None:
-        """Prepare a copy. If `deletes` is True, all keys that exist only in the target are deleted."""
-        self._source = source
-        self._checkpoint = checkpoint
-        self._deletes = deletes
-        self.target = target
-        self.report = report
-        self.policies = policies
+    source: CopySource
+    target: StoreEndpoint
+    checkpoint: CopyCheckpoint
+    report: CopyReport
+    deletes: bool
+    """Whether all keys that exist only in the target are deleted."""
+    policies: PolicyCopier | None = None
+
+    def __post_init__(self) -> None:
         self._recorded_equal_keys = False
         """Whether the checkpoint file already lists the keys that were equal in source and target from the start."""
         self._boundaries: list[str] = []
@@ -104,7 +88,7 @@ class Copier:
 
         async def count() -> None:
             with suppress(KvstoreError):  # The copy pass reports any lasting error.
-                self.report.keys = await self._source.count()
+                self.report.keys = await self.source.count()
 
         counting = Tasks()
         counting.spawn(count(), "count the source")
@@ -137,26 +121,23 @@ class Copier:
         kept = Differences()
         report.checked = 0
         boundaries = PageBoundaries()
-        async for pairs in walk(self._source.pages(), self.target.pages(self._boundaries), phase, report):
+        async for pairs in walk(self.source.pages(), self.target.pages(self._boundaries), phase, report):
             boundaries.add(pairs)
             report.checked += sum(pair.wanted is not None for pair in pairs)
             if not self._recorded_equal_keys:
-                self._checkpoint.record(pair.wanted for pair in pairs if pair.wanted and not pair.difference)
-            unwanted = [] if self._deletes else [pair.found for pair in pairs if pair.found and not pair.wanted]
-            target_only = {item.key for item in unwanted} - self._checkpoint.recorded_keys(unwanted)
+                self.checkpoint.record(pair.wanted for pair in pairs if pair.wanted and not pair.difference)
+            unwanted = [] if self.deletes else [pair.found for pair in pairs if pair.found and not pair.wanted]
+            target_only = {item.key for item in unwanted} - self.checkpoint.recorded_keys(unwanted)
             kept.add([pair for pair in pairs if pair.key in target_only])
-            yield [
-                pair
-                for pair in pairs
-                if pair.difference and pair.key not in target_only and pair.key not in report.refused
-            ]
+            differing = (pair for pair in pairs if pair.difference and pair.key not in target_only)
+            yield [pair for pair in differing if pair.key not in report.refused]
         report.kept = kept
         self._boundaries = boundaries.keys
         self._recorded_equal_keys = True
 
     async def write(self, pairs: Sequence[KeyPair]) -> None:
         """Write or delete each key so that the target matches the source, and count the results in the report."""
-        self._checkpoint.record(pair.wanted for pair in pairs if pair.wanted)
+        self.checkpoint.record(pair.wanted for pair in pairs if pair.wanted)
         refused = await self.target.write(pairs)
         if self.policies and any(map(is_too_large, refused.values())):
             await self.policies.raise_limits()

@@ -17,7 +17,7 @@ from itertools import islice, pairwise
 from math import inf
 from time import monotonic
 
-from kvstore import errors
+from kvstore import errors, values
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
 from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.copy_state import CopyState
@@ -169,9 +169,6 @@ class StoreEndpoint:
                     task.exception()  # Retrieve the exception, so that asyncio does not log it.
 
     def _fetch(self, section: ListOptions, after: str | None) -> asyncio.Task[_SectionPage]:
-        return asyncio.ensure_future(self._page(section, after))
-
-    async def _page(self, section: ListOptions, after: str | None) -> _SectionPage:
         async def attempt() -> _SectionPage:
             page = await self.store.page(
                 self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True, listing=section
@@ -181,7 +178,7 @@ class StoreEndpoint:
                 await self.after_read([(item.key, item.version) for item in items], False)
             return items, section, page.next
 
-        return await self.retry(attempt)
+        return asyncio.ensure_future(self.retry(attempt))
 
     async def read(self, keys: Sequence[str]) -> dict[str, KeyState | None]:
         """Read keys and return their states, with None for a key that does not exist.
@@ -271,14 +268,7 @@ class StoreEndpoint:
     async def policies(self) -> PolicyTable:
         """Return the policies that the access token may manage. Raises Unsupported if the store cannot have any."""
         listed = await self.retry(history_store_of(self.store, self._options.timeout_s).policies)
-        return PolicyTable(
-            {
-                item.prefix.encode(): Policy(
-                    item.keep_versions or 0, round(1000 * (item.keep_for or 0)), item.value_bytes_max or 0
-                )
-                for item in listed
-            }
-        )
+        return PolicyTable({item.prefix.encode(): _policy(item) for item in listed})
 
     async def write_policy(self, prefix: str, policy: Policy | None, timeout_s: float) -> None:
         """Set the policy of a prefix, or remove it if `policy` is None, without retries."""
@@ -302,3 +292,7 @@ def _required_ttl_s(operation: Put | Delete, result: object) -> float:
 def _item(entry: Entry | Value) -> KeyState:
     expires_s = inf if entry.expires_in is None else monotonic() + entry.expires_in
     return KeyState(entry.key, entry.value or b"", entry.content_type, expires_s, entry.version)
+
+
+def _policy(listed: values.Policy) -> Policy:
+    return Policy(listed.keep_versions or 0, round(1000 * (listed.keep_for or 0)), listed.value_bytes_max or 0)

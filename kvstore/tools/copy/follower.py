@@ -50,7 +50,7 @@ class Follower:
         self._on_caught_up = on_caught_up
         self._source = source
         self._copier = copier
-        self._report = copier.report
+        self.report = copier.report
         self._changes = ChangeTracker(source)
         self._batch_size = KEYS_MIN
         self._finish_requested_s = inf
@@ -79,7 +79,7 @@ class Follower:
             await self._copier.policies.copy()
 
     async def _follow(self) -> None:
-        report = self._report
+        report = self.report
         began_s = monotonic()
         reported_until_s = self._changes.reported_until_s
         await self._sync_keys(self._changes.take())
@@ -114,13 +114,13 @@ class Follower:
             await self._changes.catch_up()
             if self._changes.has_gap:
                 return
-            too_large = {key for key, error in self._report.refused.items() if is_too_large(error)}
+            too_large = {key for key, error in self.report.refused.items() if is_too_large(error)}
             await self._sync_keys(self._changes.take() | too_large)
             changes = [change for change in await policies.pending() if change in changes]
         try:
             await policies.apply(changes, POLICY_TIMEOUT_S)
         except TRANSIENT_ERRORS as error:
-            self._report.print_line(f"cannot copy the policies yet, and will retry: {error}")
+            self.report.print_line(f"cannot copy the policies yet, and will retry: {error}")
             self._next_policy_check_s = monotonic() + POLICY_RETRY_S
         else:
             self._policies_copied_s = began_s
@@ -136,8 +136,8 @@ class Follower:
         self._changes.has_gap = False
         if is_needed:
             self.has_caught_up = False
-            self._report.print_line("some changes in the source may have been missed; comparing every key")
-            self._report.refused.clear()
+            self.report.print_line("some changes in the source may have been missed; comparing every key")
+            self.report.refused.clear()
         differing: set[str] = set()
         syncing = asyncio.ensure_future(self._sync_keys(self._changes.take()))
         next_sync_s = monotonic() + SYNC_INTERVAL_S
@@ -150,8 +150,8 @@ class Follower:
                     differing.clear()
                     next_sync_s = monotonic() + SYNC_INTERVAL_S
                 if not is_needed and monotonic() > self._finish_requested_s + GRACE_S:
-                    self._report.print_line(
-                        f"stopped the check after {self._report.checked:,} keys, to keep the write pause short"
+                    self.report.print_line(
+                        f"stopped the check after {self.report.checked:,} keys, to keep the write pause short"
                     )
                     break
             await syncing
@@ -176,11 +176,10 @@ class Follower:
         found = await self._copier.target.read(keys)
         pairs = [KeyPair(key, wanted, found[key]) for key, wanted in (await self._source.read([*found])).items()]
         size = sum(item.size for pair in pairs for item in (pair.wanted, pair.found) if item)
-        self._batch_size = max(
-            KEYS_MIN, min(4 * self._batch_size, KEYS_MAX, 2 * CHUNK_BYTES * len(pairs) // (size + 1))
-        )
+        keys_that_fit = 2 * CHUNK_BYTES * len(pairs) // (size + 1)
+        self._batch_size = max(KEYS_MIN, min(4 * self._batch_size, KEYS_MAX, keys_that_fit))
         for pair in pairs:
-            self._report.refused.pop(pair.key, None)
+            self.report.refused.pop(pair.key, None)
         # Keys with a TTL are always written, because a renewal may be too small to count as a difference.
         await self._copier.write([pair for pair in pairs if pair.difference or pair.has_ttl])
         return {pair.key for pair in pairs}

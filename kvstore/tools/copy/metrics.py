@@ -14,16 +14,15 @@ from prometheus_client.registry import Collector
 
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.tools.copy.follower import Follower
-from kvstore.tools.copy.report import CopyReport
 
 SHUTDOWN_TIMEOUT_S = 0.1
 """How long a scrape may delay the end of the copy. It is short, because applications are waiting to switch."""
 
 
 class _CopyCollector(Collector):
-    def __init__(self, follower: Follower, report: CopyReport) -> None:
+    def __init__(self, follower: Follower) -> None:
         self._follower = follower
-        self._report = report
+        self._report = follower.report
 
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily(
@@ -42,10 +41,10 @@ class _CopyCollector(Collector):
 
 
 @asynccontextmanager
-async def serving_metrics(listener: socket.socket, follower: Follower, report: CopyReport) -> AsyncIterator[None]:
+async def serving_metrics(listener: socket.socket, follower: Follower) -> AsyncIterator[None]:
     """Measure the lag and serve `GET /metrics` on a listening socket, for the duration of the `async with` block."""
     registry = CollectorRegistry()
-    registry.register(_CopyCollector(follower, report))
+    registry.register(_CopyCollector(follower))
 
     async def scrape(request: web.Request) -> web.Response:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))

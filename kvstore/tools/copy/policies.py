@@ -9,20 +9,13 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.tools.backup.prefix_filter import policies_under
+from kvstore.tools.copy.backup_source import CopySource
 from kvstore.tools.copy.endpoint import ATTEMPT_TIMEOUT_S, StoreEndpoint
 from kvstore.tools.copy.report import CopyReport
-
-
-class PolicyListing(Protocol):
-    """A store or a backup whose policies can be read."""
-
-    prefix: str
-
-    async def policies(self) -> PolicyTable: ...
 
 
 class PolicyChange(NamedTuple):
@@ -42,7 +35,7 @@ class PolicyChange(NamedTuple):
         return "missing in the target" if self.found is None else "other settings"
 
 
-async def compare_policies(source: PolicyListing, target: PolicyListing, report: CopyReport) -> list[PolicyChange]:
+async def compare_policies(source: CopySource, target: CopySource, report: CopyReport) -> list[PolicyChange]:
     """Return the policies that differ, and record them in the report. Those that only the target has come first."""
     prefix = source.prefix.encode()
     source_table, target_table = await source.policies(), await target.policies()
@@ -67,7 +60,7 @@ async def compare_policies(source: PolicyListing, target: PolicyListing, report:
 class PolicyCopier:
     """Gives a target store the policies of the source. Its methods raise KvstoreError."""
 
-    def __init__(self, source: PolicyListing, target: StoreEndpoint, report: CopyReport, *, deletes: bool) -> None:
+    def __init__(self, source: CopySource, target: StoreEndpoint, report: CopyReport, *, deletes: bool) -> None:
         """Prepare to copy. If `deletes` is True, the policies that exist only in the target are removed."""
         self._source = source
         self._target = target

@@ -71,10 +71,8 @@ class SourceGuard:
     async def identify(self, accepted: str | None, checkpoint: CopyCheckpoint, *, is_lasting: bool) -> None:
         """Check the source against the record of an earlier run. `accepted` is the value of --accept-source."""
         lineage = await self._source.retry(self._source.copy_state.lineage)
-        records = (
-            record for record in await self._records.load() if record.is_about(self._addresses, lineage.cluster_id)
-        )
-        known = next(records, None)
+        records = await self._records.load()
+        known = next((record for record in records if record.is_about(self._addresses, lineage.cluster_id)), None)
         self._record = record = replace(known or self._record, addresses=self._addresses)
         is_accepted = accepted in (ALWAYS, record.accept_id) or (accepted == ONCE and not record.had_bare_flag)
         try:

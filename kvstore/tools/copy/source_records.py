@@ -6,7 +6,6 @@ an older release or denies the write, a file in the state directory takes its pl
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,6 +18,7 @@ from kvstore.errors import DiskFull
 from kvstore.tools.copy.checkpoint import UnknownCheckpointVersion, state_file
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.position import Position
+from kvstore.tools.files import replacing
 
 VERSION = 1
 T = TypeVar("T")
@@ -99,12 +99,8 @@ class SourceRecords:
         path = self._path
         try:
             path.parent.mkdir(0o700, parents=True, exist_ok=True)
-            temporary = path.with_suffix(f".{os.getpid()}")
-            with temporary.open("wb") as file:
+            with replacing(path) as file:
                 file.write(with_record(copy_id, text, path.read_bytes() if path.exists() else None))
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(path)
         except OSError as error:
             if not self._has_warned:
                 self._warn(

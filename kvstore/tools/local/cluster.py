@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvstore.storage.unpatched import monotonic
+from kvstore.tools.errors import ToolFailed
 from kvstore.tools.local.node_process import NodePlan, NodeProcess
 
 HOST = "127.0.0.1"
@@ -49,7 +50,7 @@ REPORT_WAIT_EVERY_S = 10.0
 """How often wait_ready() reports which node it is still waiting for."""
 
 
-class ClusterFailed(Exception):
+class ClusterFailed(ToolFailed):
     """A local cluster did not start or did not recover. The message names the node and the reason."""
 
 

@@ -114,9 +114,8 @@ class NodeProcess:
             headers = self.access.headers()
         except ValueError as error:
             return 0, str(error).encode()
-        host = self.plan.http_host
-        port = self.plan.http_port
-        return await asyncio.to_thread(http_get, host, port, path, PROBE_TIMEOUT_S, tls, headers)
+        plan = self.plan
+        return await asyncio.to_thread(http_get, plan.http_host, plan.http_port, path, PROBE_TIMEOUT_S, tls, headers)
 
 
 def _wait_in_thread(process: subprocess.Popen[bytes]) -> Future[int]:

@@ -38,18 +38,6 @@ def http_get(
         return 0, f"no response yet ({error or type(error).__name__})".encode()
 
 
-def unready_reason(
-    host: str,
-    port: int,
-    timeout_s: float = PROBE_TIMEOUT_S,
-    *,
-    tls: ssl.SSLContext | None = None,
-    headers: Mapping[str, str] | None = None,
-) -> str | None:
-    """Return the reason why the node at an HTTP address is not ready, or None if it is ready."""
-    return parse_readiness(*http_get(host, port, "/readyz", timeout_s, tls, headers or {}))
-
-
 def parse_readiness(status: int, body: bytes) -> str | None:
     """Return the reason why a node is not ready, given its /readyz response from http_get(), or None if it is ready."""
     if status in {0, 200}:

@@ -11,8 +11,8 @@ from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.tools.errors import ToolFailed
 from kvstore.tools.progress import Progress
 from kvstore.tools.transfer.export_source import Item, open_source
-from kvstore.tools.transfer.listed_keys import ListedKeys
 from kvstore.tools.transfer.report import SkippedFile, TransferReport
+from kvstore.tools.transfer.spool import ListedKeys
 from kvstore.tools.transfer.target_directory import TargetDirectory
 
 BLOCK_KEYS = 32
@@ -29,6 +29,7 @@ async def export_keys(
     """
     report = TransferReport({"written": 0, "unchanged": 0, "gone": 0}, "others")
     must_stop = Event()
+    total = 0
 
     def store_block(block: list[Item]) -> tuple[list[bool | SkippedFile], OSError | None]:
         """Return the result for each key until an error affects all keys, and that error if this block met it."""
@@ -70,14 +71,15 @@ async def export_keys(
             # Whether a key can have its own path depends on later keys, so a first listing finds all the directories.
             async for page in pages(False):
                 target.reserve_directories(key for key, _ in page)
-                listed.add(key for key, _ in page)
+                listed.append([key for key, _ in page])
+                total += len(page)
             listed.rewind()
-            progress.start(listed.total)
+            progress.start(total)
             async for page in pages(True):
                 items = [(key, stored) for key, stored in page if listed.take(key)]
                 count_gone(listed.skipped)
                 blocks = (items[start : start + BLOCK_KEYS] for start in range(0, len(items), BLOCK_KEYS))
                 await for_each_concurrently(blocks, export_block, concurrency)
-            count_gone(report.counts["gone"] + listed.total - progress.done)  # The other keys were not listed again.
+            count_gone(report.counts["gone"] + total - progress.done)  # The other keys were not listed again.
     report.warning_keys = target.unrelated_keys()
     return report

@@ -75,11 +75,9 @@ class StoredValue:
 
     def matches(self, other: StoredValue | None) -> bool:
         """Return whether another value has the same bytes, the same content type and about the same expiry time."""
-        return (
-            other is not None
-            and (other.value, other.content_type) == (self.value, self.content_type)
-            and _is_same_expiry(other.expires_at, self.expires_at)
-        )
+        if other is None or (other.value, other.content_type) != (self.value, self.content_type):
+            return False
+        return _is_same_expiry(other.expires_at, self.expires_at)
 
 
 def stored_value(found: Entry | Value) -> StoredValue:
@@ -108,9 +106,8 @@ class ManifestRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
 
     def matches(self, other: ManifestRecord) -> bool:
         """Return whether two manifest lines have the same key, the same content type and about the same expiry time."""
-        return (self.key, self.content_type) == (other.key, other.content_type) and _is_same_expiry(
-            self.expires_at, other.expires_at
-        )
+        is_same = (self.key, self.content_type) == (other.key, other.content_type)
+        return is_same and _is_same_expiry(self.expires_at, other.expires_at)
 
     def is_expired(self, now: datetime) -> bool:
         """Return whether the file's value has expired at the time `now`."""

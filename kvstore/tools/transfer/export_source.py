@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import pickle
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing
 from functools import partial
-from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING
 
 from kvstore.tools.transfer.export_format import StoredValue, stored_value
-from kvstore.tools.transfer.listed_keys import MEMORY_BYTES_MAX, reporting_file_errors
+from kvstore.tools.transfer.spool import Spool
 from kvstore.values import Entry, ListPage
 
 if TYPE_CHECKING:
@@ -29,7 +27,7 @@ async def open_source(client: AsyncClient, prefix: str, snapshot: bool) -> Async
     if not snapshot:
         yield partial(_current_pages, client, prefix)
         return
-    with closing(_Spool(prefix)) as spool:
+    with closing(_SnapshotSpool(prefix)) as spool:
         await client.pages(prefix, values=True, snapshot=True).copy_snapshot_to(spool)
         yield spool.pages
 
@@ -45,30 +43,17 @@ def _items(entries: Iterable[Entry], prefix: str) -> list[Item]:
     return [(entry.key[len(prefix) :], stored_value(entry)) for entry in entries]
 
 
-class _Spool:
+class _SnapshotSpool(Spool[Item]):
     """Keeps a snapshot in a temporary file, because the export cannot take back its output if the listing restarts."""
 
     def __init__(self, prefix: str) -> None:
+        super().__init__()
         self._prefix = prefix
-        self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 - close() closes it
-        self._page_count = 0
-
-    def clear(self) -> None:
-        self._file.seek(0)
-        self._page_count = 0
 
     def add(self, page: ListPage) -> None:
-        with reporting_file_errors():
-            self._file.write(pickle.dumps(_items(page.entries, self._prefix)))
-            self._file.flush()
-        self._page_count += 1
+        self.append(_items(page.entries, self._prefix))
 
     async def pages(self, _values: bool) -> AsyncIterator[list[Item]]:
-        self._file.seek(0)
-        for _ in range(self._page_count):
+        for page in self:
             await asyncio.sleep(0)  # This lets Ctrl-C cancel the export.
-            yield pickle.load(self._file)
-
-    def close(self) -> None:
-        with suppress(OSError):  # Closing repeats a write that has failed, and add() has already reported that.
-            self._file.close()
+            yield page

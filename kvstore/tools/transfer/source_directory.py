@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from fnmatch import fnmatchcase
@@ -66,6 +66,7 @@ class SourceDirectory:
         keys = {file: record.key for file, record in self._records.items() if record.key is not None}
         existing = {entry.path for entry in walk_directory(path) if entry.path in keys} if keys else set()
         self._fallback_paths = {key: file for file, key in keys.items() if file in existing}
+        """The file that holds the value of each key that could not be exported under its own path."""
         self.file_count = sum(isinstance(file, SourceFile) for file in self.files())
         """The number of files that can be imported."""
 
@@ -75,8 +76,22 @@ class SourceDirectory:
             if entry.skip_reason is not None:
                 yield SkippedFile(_printable_path(entry.path), entry.skip_reason)
             elif not entry.is_directory and not _is_bookkeeping_file(entry.path):
-                record = self._records.get(entry.path, ManifestRecord(entry.path))
-                yield _assign_key(entry.path, self._prefix, record, self._fallback_paths)
+                yield self._assign_key(entry.path)
+
+    def _assign_key(self, path: str) -> SourceFile | SkippedFile:
+        """Return the SourceFile for a path, or a SkippedFile if the file has no valid key of its own."""
+        try:
+            path.encode()
+        except UnicodeEncodeError:
+            return SkippedFile(_printable_path(path), "the path is not valid UTF-8, so it cannot be a key")
+        record = self._records.get(path, ManifestRecord(path))
+        if record.key is None and _name_in_metadata_directory(path) is not None:
+            return SkippedFile(path, f"its key is unknown, because {MANIFEST_NAME} has no line for this file")
+        key = path if record.key is None else record.key
+        if self._fallback_paths.get(key, path) != path:
+            return SkippedFile(path, f"the value for the same key is taken from {self._fallback_paths[key]}")
+        content_type = record.content_type or content_type_for_path(path)
+        return SourceFile(self._prefix + key, path, content_type, record.expires_at)
 
     def _is_excluded(self, entry: DirectoryEntry) -> bool:
         """Return whether an entry matches a pattern. An export's manifest is always read, so that no TTL is lost."""
@@ -112,25 +127,6 @@ def read_source_file(directory: Path, file: SourceFile) -> StoredValue | Skipped
         return SkippedFile(file.path, f"cannot be read: {error.strerror}")
     except TooLarge as error:
         return SkippedFile(file.path, str(error))
-
-
-def _assign_key(
-    path: str, prefix: str, record: ManifestRecord, fallback_paths: Mapping[str, str]
-) -> SourceFile | SkippedFile:
-    """Return the SourceFile for a path, or a SkippedFile if the file has no valid key of its own.
-
-    `fallback_paths` maps each key that could not be exported under its own path to the file that holds its value.
-    """
-    try:
-        path.encode()
-    except UnicodeEncodeError:
-        return SkippedFile(_printable_path(path), "the path is not valid UTF-8, so it cannot be a key")
-    if record.key is None and _name_in_metadata_directory(path) is not None:
-        return SkippedFile(path, f"its key is unknown, because {MANIFEST_NAME} has no line for this file")
-    key = path if record.key is None else record.key
-    if fallback_paths.get(key, path) != path:
-        return SkippedFile(path, f"the value for the same key is taken from {fallback_paths[key]}")
-    return SourceFile(prefix + key, path, record.content_type or content_type_for_path(path), record.expires_at)
 
 
 def _records_from_enclosing_export(directory: Path) -> dict[str, ManifestRecord]:

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from kvstore.tools.local.readiness import unready_reason
 from tests.contracts.released.pins import PINNED
 from tests.support.archives import extract
 from tests.support.cli_runner import Cli, CommandResult
@@ -22,6 +21,7 @@ from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.forked import ForkedProcess
 from tests.support.http_client import JSON, Client, HttpResponse, NoResponse
 from tests.support.ports import BLOCK, PortBlock, fixed_ports
+from tests.support.readiness import unready_reason
 
 AGE_S = 90
 """How old a sample seems when it is opened. Its short TTLs have expired, but its idempotency records have not."""

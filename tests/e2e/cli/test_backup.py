@@ -42,8 +42,12 @@ def single_node(tmp_path: Path) -> Iterator[ClusterHarness]:
         yield cluster
 
 
+async def user_entries(download: SnapshotDownload) -> list[SnapshotEntry]:
+    return [entry async for block in download.blocks(lambda _: None) for entry in block if entry.is_user_value]
+
+
 async def values_of(download: SnapshotDownload) -> dict[str, bytes]:
-    return {entry.key.decode(): entry.value async for entry in download.entries(lambda _: None) if entry.is_user_value}
+    return {entry.key.decode(): entry.value for entry in await user_entries(download)}
 
 
 async def test_snapshot_has_each_key_once_whether_the_guess_of_a_page_is_right_or_wrong(
@@ -68,7 +72,7 @@ async def test_snapshot_has_each_key_once_whether_the_guess_of_a_page_is_right_o
             await client.batch([Put(key, key) for key in keys[start : start + 1000]])
         await client.batch([kvstore.Delete(key) for key in deleted])
         async with SnapshotDownload(nodes) as download:
-            found = [entry.key.decode() async for entry in download.entries(lambda _: None) if entry.is_user_value]
+            found = [entry.key.decode() for entry in await user_entries(download)]
     assert found == [key for key in keys if key not in deleted]
     assert {guess in ends for guess in guesses if guess} == {True, False}
 

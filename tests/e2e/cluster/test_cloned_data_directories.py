@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.tools.local.readiness import unready_reason
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, HttpResponse, wait_all_alive
+from tests.support.readiness import unready_reason
 
 TIMEOUT = "60s"
 """The request timeout for the original cluster. It is long so that a busy machine is not mistaken for harm by a copy.

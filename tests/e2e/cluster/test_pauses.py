@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvstore.tools.local.readiness import unready_reason
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, if_match, key_with_primary, kv_path, until_ok, wait_all_alive
+from tests.support.readiness import unready_reason
 from tests.support.tiers import quick_first
 from tests.support.write_stream import WriteStream, check_strong
 

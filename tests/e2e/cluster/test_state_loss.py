@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from kvstore.tools.local.readiness import unready_reason
 from tests.e2e.cluster import node_status
 from tests.e2e.cluster.convergence import are_equal, read_records, write_all
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, until_ok
+from tests.support.readiness import unready_reason
 from tests.support.tiers import quick_first
 
 KEYS = 120

@@ -6,30 +6,24 @@ import io
 import re
 from collections.abc import Callable
 
+from kvstore.tools.transfer.formats import json_files
 from kvstore.tools.transfer.formats.csv_files import read_csv
 from kvstore.tools.transfer.formats.csv_layout import DEFAULT_OPTIONS, CsvOptions, find_header
 from kvstore.tools.transfer.formats.env_files import ASSIGNMENT, SECTION, SECTION_ERROR, read_env
 from kvstore.tools.transfer.formats.json_detection import detect_json_format
-from kvstore.tools.transfer.formats.json_files import (
-    read_consul,
-    read_etcd,
-    read_json_lines,
-    read_json_object,
-    read_listing,
-)
 from kvstore.tools.transfer.formats.properties_files import read_properties
 from kvstore.tools.transfer.formats.records import InvalidInput, Position, Records
 from kvstore.tools.transfer.formats.text_source import TextSource
 
 READERS: dict[str, Callable[[TextSource], Records]] = {
-    "jsonl": read_json_lines,
-    "json-object": read_json_object,
+    "jsonl": json_files.read_json_lines,
+    "json-object": json_files.read_json_object,
     "csv": read_csv,
     "env": read_env,
     "properties": read_properties,
-    "etcd": read_etcd,
-    "consul": read_consul,
-    "list": read_listing,
+    "etcd": json_files.read_etcd,
+    "consul": json_files.read_consul,
+    "list": json_files.read_listing,
 }
 """The reader for each value of `--format`."""
 
@@ -48,7 +42,9 @@ def read_records(
     """Return the records of a file. `allow_empty` accepts an etcd dump in which no key has a value."""
     if file_format == "csv":
         return read_csv(source, csv_options)
-    return read_etcd(source, allow_empty=allow_empty) if file_format == "etcd" else READERS[file_format](source)
+    if file_format == "etcd":
+        return json_files.read_etcd(source, allow_empty=allow_empty)
+    return READERS[file_format](source)
 
 
 def detect_format(source: TextSource, name: str) -> str:

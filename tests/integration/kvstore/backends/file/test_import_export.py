@@ -36,7 +36,7 @@ async def test_import_overwrites_a_corrupt_value(db: AsyncClient, path: Path, tm
 async def test_new_keys_do_not_hide_deleted_keys_in_an_export(
     db: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.tools.transfer.listed_keys.MEMORY_BYTES_MAX", 1)
+    monkeypatch.setattr("kvstore.tools.transfer.spool.MEMORY_BYTES_MAX", 1)
     await db.batch([kvstore.Put(key, "") for key in "bdfh"])
     changes = [kvstore.Delete("b"), kvstore.Delete("h"), *(kvstore.Put(key, "") for key in "aceg")]
 

@@ -1,0 +1,88 @@
+"""The checks at the start of a copy: FROM is one store, and both sides allow what --policies needs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+
+from kvstore.api.paths import WHOAMI
+from kvstore.cli.commands.copy.endpoints import CopyLocation
+from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
+from kvstore.client.stores import member_addresses
+from kvstore.errors import KvstoreError, NotAllowed, Unsupported
+from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant, PermissionSet
+from kvstore.tools.copy.endpoint import StoreEndpoint
+from kvstore.tools.copy.source_guard import SourceGuard
+
+ADDRESS_TIMEOUT_S = 3.0
+"""How long the start of a copy waits for one address of FROM. A node that is slower is checked when it is read."""
+
+
+@asynccontextmanager
+async def guarding_source(guard: SourceGuard, source: CopyLocation, prefix: str) -> AsyncIterator[None]:
+    """Start a guard that has identified its source. Raises CommandFailed if an address leads to another store."""
+    addresses = () if source.is_local else member_addresses(source.address, source.credentials)
+    if len(addresses) > 1:
+        nodes = [replace(source, address=address) for address in addresses]
+        results = await asyncio.gather(*(_is_other_store(guard, node, prefix) for node in nodes))
+        if others := [node.identifiers[0] for node, is_other in zip(nodes, results, strict=True) if is_other]:
+            raise CommandFailed(
+                f"Different stores in FROM: the store at {', '.join(others)} is not the one at the other addresses. "
+                "Nothing was copied. List only the nodes of one store",
+                ExitCode.CONDITION_FAILED,
+            )
+    await guard.start()
+    try:
+        yield
+    except KvstoreError:
+        if source.is_local:  # Replacing an open file makes reads fail, and the guard's error explains why.
+            with suppress(KvstoreError):
+                await guard.check()
+        raise
+
+
+async def _is_other_store(guard: SourceGuard, location: CopyLocation, prefix: str) -> bool:
+    store = location.create_store()
+    await store.open()
+    try:
+        async with asyncio.timeout(ADDRESS_TIMEOUT_S):
+            return await guard.is_other_store(StoreEndpoint(store, prefix, ADDRESS_TIMEOUT_S, lambda _: None))
+    except (KvstoreError, TimeoutError):
+        return False
+    finally:
+        await store.close()
+
+
+async def require_policy_access(location: CopyLocation, store: StoreEndpoint, warn: Callable[[str], None]) -> None:
+    """Raise CommandFailed unless the copy can see and change all policies under its prefix.
+
+    A cluster silently lists only the policies that the token may manage, so a successful listing proves nothing.
+    """
+    role = location.role
+    try:
+        with suppress(NotAllowed):  # The check below explains which permission is missing.
+            await store.policies()
+    except Unsupported as error:
+        reason = "runs an older release; upgrade all its nodes" if location.kind == "cluster" else "is etcd"
+        raise CommandFailed(
+            f"Unsupported feature: {role} has no policies, because it {reason}. Nothing was copied. "
+            "To copy only the keys, leave out --policies.",
+            exit_code_of(error),
+        ) from None
+    if location.kind == "cluster":
+        async with location.nodes() as nodes:
+            token = await store.retry(partial(nodes.get_json, WHOAMI))
+        permissions = PermissionSet(map(PermissionGrant.parse, token["allow"]))
+        prefix = store.prefix.encode()
+        if permissions.permitted_ranges(Permission.ADMIN, prefix) != [NameRange(prefix)]:
+            scope = f"all keys that start with {store.prefix!r}" if prefix else "all keys"
+            raise CommandFailed(
+                f"Permission denied: --policies needs the `admin` permission for {scope} in {role}. Nothing was "
+                f"copied. Pass such a token with --{role.lower()}-token-file, or leave out --policies.",
+                ExitCode.NOT_ALLOWED,
+            )
+        if not permissions.allows(Permission.ADMIN, b""):
+            warn(f"policies of {role} for prefixes beyond its token's `admin` permission are ignored")
